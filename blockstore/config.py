@@ -7,6 +7,16 @@ from __future__ import annotations
 
 from blockstore.ids import KiB, MiB, TiB
 
+
+class StallSeconds(float):
+    """A timeout that counts only the time without progress (`runtime/deadlines.py`).
+
+    A plain number, such as one that an application passes, counts all time.
+    """
+
+    __slots__ = ()
+
+
 # --- chunks
 
 CHUNK_BYTES_MAX = 64 * MiB
@@ -57,7 +67,7 @@ may use the reserve (`node/disk/reserved_slots.py`).
 """
 
 DISK_QUEUED_BYTES_MAX = 64 * MiB
-"""Queued append bytes per disk, about 0.1 s of a fast disk. Further appends fail with Busy."""
+"""Queued append bytes per disk, about 0.1 s of a fast disk. Further appends wait (`node/append_queue.py`)."""
 
 DISK_QUEUED_APPENDS_MAX = 4_096
 """Queued appends per disk. Small appends also use memory."""
@@ -89,27 +99,32 @@ CONNECT_SECONDS_MAX = 1.0
 RECONNECT_SECONDS_MIN = 0.1
 """After a failed connect, requests fail immediately for this long, so callers fail over sooner."""
 
-FRAME_STALL_SECONDS_MAX = 1.0
-"""A connection is closed if a partly received frame gains fewer than FRAME_BYTES_PER_STALL in this time."""
+STALL_SECONDS_MAX = 10.0
+"""A connection is closed if the peer stops reading, or pauses within a frame, for this long.
+
+On a congested link, TCP leaves single connections without a packet for several seconds.
+"""
 
 FRAME_BYTES_PER_STALL = 4 * KiB
-"""One byte per second would hold a buffer for months. The slowest supported link delivers this in 1/30 s."""
+"""The least that a partly received frame must gain in that time. A trickle would hold a buffer for months."""
 
-SEND_STALL_SECONDS_MAX = 3.0
-"""A connection is closed if the peer stops reading, or a server stalls mid-frame, for this long."""
+BULK_BYTES_MIN = INLINE_BYTES_MAX + 1
+"""Reads of this size use the connection for bulk data, so that small requests do not wait behind them."""
 
 DEADLINE_SWEEP_SECONDS = 0.05
 """The resolution of call deadlines. One periodic sweep replaces a timer per call."""
 
 STALL_CHECK_SECONDS = 0.25
-"""The interval between stall checks on active connections."""
-assert STALL_CHECK_SECONDS < FRAME_STALL_SECONDS_MAX / 2
+"""The interval between the stall checks and pulses of an active connection."""
 
 REJECTION_SECONDS_MAX = 0.5
 """The time that a rejected peer has to read the error."""
 
 RECEIVED_BYTES_PER_CONNECTION_MAX = 64 * MiB
 """Payload bytes of pending requests per connection. Beyond this, the server stops reading from it."""
+
+RECEIVED_BYTES_MAX = 128 * MiB
+"""Payload bytes of pending requests per server. Beyond this, it reads no large payloads from clients."""
 
 RESPONSE_BYTES_PER_CONNECTION_MAX = 16 * MiB
 """Unsent response bytes at which the server stops reading requests. Two maximal responses fit."""
@@ -178,19 +193,19 @@ disk.
 """
 
 MEMBER_LATE_SECONDS = 1.0
-"""The time that a member has to acknowledge an append.
+"""The least time that a member has to acknowledge an append (`chunk/lateness.py`).
 
 After it, the writer seals the chunk and switches to a new one (DESIGN section 5).
 """
 
 ATTEMPT_SECONDS = 1.5
-"""The timeout of one client attempt at one node. The client then looks up the owner again."""
+"""How long one attempt at one node may make no progress. The client then looks up the owner again."""
 
 MIRROR_INTERVAL_SECONDS = 10.0
 """The interval between a mirror's cycles when the caller gives none."""
 
-OPERATION_SECONDS = 30.0
-"""A client's whole operation, retries included, when the caller gives no timeout."""
+OPERATION_SECONDS: float = StallSeconds(30.0)
+"""How long an operation may make no progress, retries included, when the caller gives no timeout."""
 
 HEDGE_SECONDS_MIN = 0.01
 """The minimum delay before a hedged read, which otherwise follows the observed p95.
@@ -200,6 +215,9 @@ Shorter delays are noise.
 
 SESSION_IDLE_SECONDS = 120.0
 """A client session that is idle for this long loses its grants and deduplication entries."""
+
+KEEPALIVE_SECONDS = SESSION_IDLE_SECONDS / 6
+"""The keepalive interval of a session with a put in flight."""
 
 assert RESPONSE_BYTES_PER_CONNECTION_MAX >= 2 * FRAME_PAYLOAD_BYTES_MAX
 assert RESPONSE_BYTES_PER_CONNECTION_MAX < QUEUED_BYTES_PER_CONNECTION_MAX

@@ -7,8 +7,11 @@ Hedging worsens a general overload, so hedges draw on a budget that reads replen
 
 from __future__ import annotations
 
-from blockstore.config import HEDGE_SECONDS_MIN
+from blockstore.config import HEDGE_SECONDS_MIN, STALL_SECONDS_MAX
 from blockstore.ids import KiB, MiB
+from blockstore.runtime.deadlines import (
+    AttemptTimeout,
+)
 
 _SAMPLES = 128
 """Samples retained per size class. The p95 is the seventh largest, and old conditions are soon forgotten."""
@@ -20,6 +23,10 @@ _BUDGET_PER_READ = 0.1
 _BUDGET_MAX = 20.0
 
 
+FIRST_BYTE_SECONDS = 0.5
+"""The pause after which a large read is hedged. Its repetition is costly, and TCP retransmits sooner."""
+
+
 class Quantile:
     """The 95th percentile of recent samples."""
 
@@ -29,6 +36,10 @@ class Quantile:
         self.p95 = initial
         self._samples: list[float] = []
         self._n_since = 0
+
+    @property
+    def is_measured(self) -> bool:
+        return len(self._samples) >= _REFRESH
 
     def add(self, seconds: float) -> None:
         """Record a latency sample and periodically recompute the 95th percentile."""
@@ -43,13 +54,10 @@ class Quantile:
 
 
 class HedgeDelay:
-    """The policy that decides when an outstanding read is also sent to another member.
+    """The policy that decides when an outstanding read is also sent to another member."""
 
-    With `patience_seconds`, no read is hedged, and each attempt may take that much longer.
-    """
-
-    def __init__(self, patience_seconds: float = 0.0) -> None:
-        self.patience_seconds = patience_seconds
+    def __init__(self) -> None:
+        self.timeout = AttemptTimeout()
         self._classes = tuple(Quantile(_HEDGE_SECONDS_UNKNOWN) for _ in range(3))
         self._budget = _BUDGET_MAX
 
@@ -65,10 +73,17 @@ class HedgeDelay:
         """Return the seconds to wait before hedging a read of `n_bytes`."""
         return max(self._quantile_for(n_bytes).p95, HEDGE_SECONDS_MIN)
 
+    def pause_seconds(self, n_bytes: int) -> float:
+        """Return the pause after which a large read is given up. It is short only on a path known as fast."""
+        seconds, delay = 2 * FIRST_BYTE_SECONDS, self.delay(n_bytes)
+        if self._quantile_for(n_bytes).is_measured:
+            seconds = min(seconds, 4 * delay)
+        return min(STALL_SECONDS_MAX, max(seconds, delay))
+
     @property
     def may_spend(self) -> bool:
         """Whether the budget allows another hedged read."""
-        return self._budget >= 1.0 and not self.patience_seconds
+        return self._budget >= 1.0
 
     def try_spend(self) -> bool:
         """Take one hedge from the budget, or return False if the budget is exhausted."""

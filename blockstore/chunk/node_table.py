@@ -32,6 +32,9 @@ times the average. A batch waits for its slowest node, so equal shares would let
 SUSPECT_SECONDS = 1.0
 """Ten heartbeats, after which the control plane has detected a dead node and a slow disk has had a break."""
 
+SLOW_SECONDS = 10.0
+"""How long reads avoid a node that delivered far more slowly than another. Each new try delays a read."""
+
 PROBE_SECONDS_MIN = 0.01
 """The wait before the first probe of a node that was late. It doubles after each probe."""
 
@@ -80,11 +83,11 @@ def address_in(view: View, node: NodeView) -> Address:
 class NodeTable:
     """The nodes that a client knows, with their health and load.
 
-    `host_id` identifies this machine, if known. Nodes on it are preferred.
+    `host_id` identifies this machine, if known. Nodes on it are preferred. A daemon passes its `own_node`.
     """
 
-    def __init__(self, host_id: str = "") -> None:
-        self._host_id = host_id
+    def __init__(self, host_id: str = "", own_node: int = 0) -> None:
+        self._host_id, self._own_node = host_id, own_node
         self._nodes: dict[NodeId, _Node] = {}
         self._by_disk: dict[DiskId, _Node] = {}
         self._seed: int | None = None  # per-client seed that breaks ties between nodes
@@ -117,6 +120,13 @@ class NodeTable:
         entry = self._nodes.get(node)
         return None if entry is None else entry.address
 
+    def distance(self, disk: DiskId) -> int:
+        """Return 0 for a disk of this process, 1 for another of this machine, and otherwise 2."""
+        node = self._by_disk.get(disk, _UNKNOWN_NODE)
+        if self._own_node and node.address.node == self._own_node:
+            return 0
+        return 1 if node.local else 2
+
     def is_live(self, disk: DiskId) -> bool:
         """Return True if the control plane considers the disk's node live."""
         node = self._by_disk.get(disk)
@@ -135,6 +145,10 @@ class NodeTable:
         if node is not None:
             node.suspect_until, node.probe_at = now + SUSPECT_SECONDS, math.inf
 
+    def note_slow(self, disk: DiskId, now: float) -> None:
+        """Avoid the disk's node for longer, because a large read from it lagged."""
+        self.suspect(disk, now + SLOW_SECONDS - SUSPECT_SECONDS)
+
     def note_late(self, disk: DiskId, now: float) -> None:
         """Avoid the disk's node like `suspect`, but only until it answers a probe in time.
 
@@ -145,7 +159,7 @@ class NodeTable:
         if node is not None:
             if node.suspect_until <= now:
                 node.probe_at, node.probe_seconds = now + PROBE_SECONDS_MIN, PROBE_SECONDS_MIN
-            node.suspect_until = now + SUSPECT_SECONDS
+            node.suspect_until = max(node.suspect_until, now + SUSPECT_SECONDS)
 
     def claim_probe(self, disk: DiskId, now: float) -> bool:
         """Return True if the caller should probe the disk's late node now, and schedule the next probe."""
@@ -161,6 +175,10 @@ class NodeTable:
         node = self._by_disk.get(disk)
         if node is not None and node.probe_at != math.inf:
             node.suspect_until, node.probe_at = 0.0, math.inf
+
+    def load_bytes(self, disk: DiskId) -> int:
+        """Return the bytes that this client awaits from the disk's node."""
+        return self._by_disk.get(disk, _UNKNOWN_NODE).load_bytes
 
     def add_load(self, disk: DiskId, n_bytes: int) -> None:
         """Adjust the bytes outstanding at the disk's node.

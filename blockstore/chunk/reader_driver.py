@@ -9,16 +9,24 @@ reads.
 from __future__ import annotations
 
 import logging
+import math
 import random
-from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple, TypeVar
 
+from blockstore.chunk.hedged_read import (
+    IN_FLIGHT_BYTES_PER_NODE_MAX,
+    RECHECK_SECONDS,
+    HedgedRead,
+    split_into_messages,
+)
 from blockstore.chunk.hedging import HedgeDelay
 from blockstore.chunk.node_table import NodeTable
-from blockstore.chunk.reader import Buffer, ExtentRead, Member, MemberRead, create_extent_read
+from blockstore.chunk.reader import Buffer, ExtentRead, create_extent_read
 from blockstore.chunk.short_circuit import ShortCircuitReader
+from blockstore.chunk.stragglers import StragglerRule, Transfer
 from blockstore.chunk.striping import parts_of, pieces_of
+from blockstore.chunk.watched_read import WATCHED_BYTES_MIN, ReadWatcher
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.messages import (
     UNKNOWN_CRC,
@@ -28,26 +36,25 @@ from blockstore.codec.messages import (
     Placement,
     ReadFragments,
 )
-from blockstore.config import APPEND_BYTES_MAX, ATTEMPT_SECONDS
+from blockstore.config import (
+    BULK_BYTES_MIN,
+)
 from blockstore.errors import (
     BlockStoreError,
     DeadlineExceeded,
     ProtocolViolation,
-    Unavailable,
 )
 from blockstore.ids import ChunkId, DiskId, KiB, MiB
 from blockstore.runtime.combiner import COMBINED_BYTES_MAX, CONCURRENT_READS_MIN, ReadCombiner
-from blockstore.runtime.interfaces import Address, Caller, Payload, RpcResponse
+from blockstore.runtime.deadlines import (
+    Attempt,
+    Deadline,
+)
+from blockstore.runtime.interfaces import Address, Caller, Payload, RpcResponse, bulk_address
 
 T = TypeVar("T")
 
 log = logging.getLogger(__name__)
-
-RANGES_PER_MESSAGE_MAX = 1_024
-"""About 50 KiB of header. Larger messages only delay the first response."""
-
-IN_FLIGHT_BYTES_PER_NODE_MAX = 16 * MiB
-"""The limit on one read's outstanding bytes per node, equal to a server's send buffer per connection."""
 
 BYTES_PER_YIELD = 4 * MiB
 """Bytes read from the local page cache before yielding to other tasks, about two milliseconds of work."""
@@ -78,7 +85,8 @@ class SingleRead(NamedTuple):
     address: Address
     range: FragmentRange
     sent: float
-    until: float
+    deadline: Deadline
+    replicas: Sequence[DiskId]
 
     @property
     def message(self) -> ReadFragments:
@@ -95,17 +103,14 @@ class ChunkReader:
         nodes: NodeTable,
         rng: random.Random,
         local: ShortCircuitReader | None = None,
-        patience_seconds: float = 0.0,
     ) -> None:
-        """Initialize the reader, with short-circuit local reads if `local` is given.
-
-        See `HedgeDelay` for `patience_seconds`.
-        """
+        """Initialize the reader, with short-circuit local reads if `local` is given."""
         self._caller = caller
         self._nodes = nodes
         self._rng = rng
         self._local = local
-        self._hedge = HedgeDelay(patience_seconds)
+        self._hedge = HedgeDelay()
+        self._watcher = ReadWatcher(caller, nodes)
         self._combiner = ReadCombiner[Address, SingleRead, bytes](caller)
         self._n_single_reads = 0
 
@@ -115,7 +120,7 @@ class ChunkReader:
         placements: Mapping[ChunkId, Placement],
         start: int,
         end: int,
-        deadline: float,
+        deadline: Deadline,
     ) -> bytes:
         """Read bytes [start, end) of a value.
 
@@ -130,7 +135,7 @@ class ChunkReader:
         data = None if read is None else await self.read_one(read)
         return (await self._read_by_members((request,), deadline))[0] if data is None else data
 
-    async def read_many(self, requests: Sequence[ValueRange], deadline: float) -> list[bytes]:
+    async def read_many(self, requests: Sequence[ValueRange], deadline: Deadline) -> list[bytes]:
         """Read several ranges like `read`, and return them in order.
 
         Each node gets one message per 4 MiB, and ranges that can be read locally need none. The first failure
@@ -142,7 +147,7 @@ class ChunkReader:
         results = await _fill_missing(requests, results, self._try, deadline)
         return await _fill_missing(requests, results, self._read_by_members, deadline)
 
-    async def try_fast_read(self, request: ValueRange, deadline: float) -> bytes | None:
+    async def try_fast_read(self, request: ValueRange, deadline: Deadline) -> bytes | None:
         """Read a range locally or from a single member, without the overhead of hedging.
 
         Return None if the range needs several members or the response is late or invalid. The caller must
@@ -161,7 +166,7 @@ class ChunkReader:
             return None
         return self._local.read(extents[0], start, end)
 
-    async def _read_local(self, requests: Sequence[ValueRange], deadline: float) -> list[bytes | None]:
+    async def _read_local(self, requests: Sequence[ValueRange], deadline: Deadline) -> list[bytes | None]:
         """Read the ranges that are available locally, with None for the rest.
 
         From the first uncached range of a batch on, all ranges are prefetched before any is read, so that the
@@ -184,7 +189,9 @@ class ChunkReader:
                 loading.append(index)
         if loading:
             now = self._caller.now()
-            until = now + min(PREFETCH_SECONDS, (deadline - now) / 4)  # Leave the nodes most of the time.
+            until = now + min(
+                PREFETCH_SECONDS, (float(deadline) - now) / 4
+            )  # Leave the nodes most of the time.
             for index in loading:
                 extents, _, start, end = requests[index]
                 while (data := self.read_now(extents, start, end)) is None and self._caller.now() < until:
@@ -195,7 +202,9 @@ class ChunkReader:
             await self._caller.sleep(0)  # yield to other tasks, as a remote read would
         return results
 
-    async def _locate_and_read(self, requests: Sequence[ValueRange], deadline: float) -> list[bytes | None]:
+    async def _locate_and_read(
+        self, requests: Sequence[ValueRange], deadline: Deadline
+    ) -> list[bytes | None]:
         """Locate the local fragments that a batch of large ranges needs, and read the batch from them.
 
         A new client would otherwise transfer its first batches through the nodes.
@@ -204,7 +213,9 @@ class ChunkReader:
         large = [request for request in requests if request[3] - request[2] >= LARGE_RANGE_BYTES]
         if local is not None and len(large) >= LARGE_RANGES_BEFORE_LOCATE:
             now = self._caller.now()
-            until = now + min(LOCATE_SECONDS, (deadline - now) / 4)  # Leave the nodes most of the time.
+            until = now + min(
+                LOCATE_SECONDS, (float(deadline) - now) / 4
+            )  # Leave the nodes most of the time.
             for request in large:
                 extents, _, start, end = request
                 if not _is_in_one_extent(extents, start, end) or local.is_located(extents[0], start, end):
@@ -222,19 +233,19 @@ class ChunkReader:
         await self._caller.sleep(0)
         return 0
 
-    async def _locate_local(self, reads: Iterable[SingleRead], deadline: float) -> None:
+    async def _locate_local(self, reads: Iterable[SingleRead], deadline: Deadline) -> None:
         """Locate frequently read fragments so that later reads can be local.
 
         The caller waits for this, so it takes at most `LOCATE_SECONDS` in total.
         """
         local = self._local
         if local is not None:
-            until = min(deadline, self._caller.now() + LOCATE_SECONDS)
+            until = min(float(deadline), self._caller.now() + LOCATE_SECONDS)
             for read in reads:
                 if local.should_locate(read.address, read.range):
                     await local.find(read.address, read.range, until)
 
-    async def _read_by_members(self, requests: Sequence[ValueRange], deadline: float) -> list[bytes]:
+    async def _read_by_members(self, requests: Sequence[ValueRange], deadline: Deadline) -> list[bytes]:
         """Read the ranges from as many members of each chunk as necessary."""
         reads: list[list[ExtentRead]] = []
         for extents, placements, start, end in requests:
@@ -249,9 +260,10 @@ class ChunkReader:
                 request_reads.append(create_extent_read(extent, placement, first, last))
             reads.append(request_reads)
         payloads: list[Payload] = []
-        reading = _HedgedRead(self._caller, self._nodes, self._rng, self._hedge, payloads)
+        reading = HedgedRead(self._caller, self._nodes, self._rng, self._hedge, payloads)
         try:
-            await reading.run([read for request_reads in reads for read in request_reads], deadline)
+            n_bytes = sum([end - start for _, _, start, end in requests])
+            await reading.run([read for request_reads in reads for read in request_reads], n_bytes, deadline)
             return [b"".join(_results(request_reads)) for request_reads in reads]
         except BlockStoreError as error:
             if reading.failed is None or not reading.failed.has_corrupt_member:
@@ -261,7 +273,7 @@ class ChunkReader:
             del reads
             for payload in payloads:
                 payload.release()
-        if self._caller.now() >= deadline:
+        if self._caller.now() >= float(deadline):
             raise read_error
         if len(requests) > 1:
             half = len(requests) // 2
@@ -272,7 +284,7 @@ class ChunkReader:
         return [await self._read_by_halves(requests[0], deadline, read_error)]
 
     async def _read_by_halves(
-        self, request: ValueRange, deadline: float, read_error: BlockStoreError
+        self, request: ValueRange, deadline: Deadline, read_error: BlockStoreError
     ) -> bytes:
         """Read the two halves of a range separately, and raise `read_error` if that fails too.
 
@@ -293,14 +305,14 @@ class ChunkReader:
             at += part.nbytes
         return data
 
-    async def _try_one(self, request: ValueRange, deadline: float) -> bytes | None:
+    async def _try_one(self, request: ValueRange, deadline: Deadline) -> bytes | None:
         """Try to read the value with a single request, or return None."""
         plan = self._plan(request, deadline)
         data = await self.read_one(plan[0]) if len(plan) == 1 else None
         await self._locate_local(plan, deadline)
         return data
 
-    async def _try(self, requests: Sequence[ValueRange], deadline: float) -> list[bytes | None]:
+    async def _try(self, requests: Sequence[ValueRange], deadline: Deadline) -> list[bytes | None]:
         """Make one attempt per range at the preferred members, batched by node.
 
         The result is None for each range that failed, and for all ranges if their total size is too large.
@@ -311,15 +323,15 @@ class ChunkReader:
         if n_bytes > IN_FLIGHT_BYTES_PER_NODE_MAX:
             return [None] * len(requests)
         began = self._caller.now()
-        # one deadline for all, since one of many is often late
-        until = min(deadline, began + self._attempt_timeout(n_bytes))
+        is_bulk = n_bytes >= BULK_BYTES_MIN
+        stragglers, pending = StragglerRule(), dict[int, Transfer]()  # by the index of the first read
         plans: list[list[SingleRead]] = []
         reads: list[SingleRead] = []
         results: list[bytes | None] = []
         by_address: dict[Address, list[int]] = {}
         batch: list[int]
         flight = self._caller.call_group()
-        n_left = n_timed = 0
+        n_timed = 0
         try:
             for request in requests:
                 plan = self._plan(request, deadline)
@@ -330,14 +342,31 @@ class ChunkReader:
                     reads.append(read)
                     results.append(None)
             for address, indexes in by_address.items():
-                for first, last in _split_into_messages([reads[index].range.length for index in indexes]):
+                for first, last in split_into_messages([reads[index].range.length for index in indexes]):
                     batch = indexes[first:last]
                     ranges = tuple([reads[index].range for index in batch])
-                    flight.start(batch, address, ReadFragments(ranges), (), until)
-                    n_left += 1
-            while n_left and (completed := await flight.next(deadline)) is not None:
+                    disk, attempt = ranges[0].disk, self.new_attempt(n_bytes, began, deadline)
+                    queue_bytes = max(1, self._nodes.load_bytes(disk))
+                    pending[batch[0]] = Transfer(address, self._nodes.distance(disk), queue_bytes, attempt)
+                    flight.start(
+                        batch,
+                        bulk_address(address) if is_bulk else address,
+                        ReadFragments(ranges),
+                        (),
+                        attempt,
+                    )
+            check_at = began + max(RECHECK_SECONDS, self._hedge.delay(n_bytes)) if is_bulk else math.inf
+            while pending:
+                completed = await flight.next(check_at)
+                if completed is None:
+                    if not is_bulk or self._give_up(stragglers, pending, reads):
+                        break
+                    check_at = self._caller.now() + RECHECK_SECONDS
+                    continue
                 batch, outcome = completed
-                n_left -= 1
+                transfer = pending.pop(batch[0])
+                if isinstance(outcome, RpcResponse):
+                    stragglers.on_completed(transfer, self._caller.now())
                 n_timed += isinstance(outcome, RpcResponse | DeadlineExceeded)
                 self._nodes.note_batch(reads[batch[0]].range.disk, self._caller.now() - began)
                 data = self._take([reads[index] for index in batch], outcome)
@@ -348,6 +377,8 @@ class ChunkReader:
             await self._locate_local(reads, deadline)
         finally:
             flight.abandon()
+            for transfer in pending.values():
+                transfer.attempt.abandon()
             for read in reads:
                 self.end(read)
         pieces = iter(results)
@@ -356,15 +387,34 @@ class ChunkReader:
             for request, plan in zip(requests, plans, strict=True)
         ]
 
+    def _give_up(
+        self, rule: StragglerRule, pending: Mapping[int, Transfer], reads: Sequence[SingleRead]
+    ) -> bool:
+        """Return True, and avoid their nodes, if only stragglers remain of a batch."""
+        now = self._caller.now()
+        if not all(rule.is_straggler(transfer, pending.values(), now) for transfer in pending.values()):
+            return False
+        for index, transfer in pending.items():
+            avoid = self._nodes.note_slow if transfer.attempt.has_moved else self._nodes.note_late
+            avoid(reads[index].range.disk, now)
+        return True
+
     async def read_one(self, read: SingleRead) -> bytes | None:
         """Perform a single-member read, and return None if the response is late or invalid."""
         outcome: RpcResponse | BlockStoreError
         self.begin(read)
         self._n_single_reads += 1
         try:
-            if self._n_single_reads >= CONCURRENT_READS_MIN and read.range.length <= COMBINED_BYTES_MAX:
-                return await self._combiner.submit(read.address, read, read.until, self._read_combined)
-            outcome = await self._caller.call(read.address, read.message, (), read.until)
+            n_bytes = read.range.length
+            if self._n_single_reads >= CONCURRENT_READS_MIN and n_bytes <= COMBINED_BYTES_MAX:
+                return await self._combiner.submit(read.address, read, read.deadline, self._read_combined)
+            attempt = self.new_attempt(n_bytes, read.sent, read.deadline)
+            if n_bytes < BULK_BYTES_MIN:
+                outcome = await self._caller.call(read.address, read.message, (), attempt)
+            elif n_bytes < WATCHED_BYTES_MIN:
+                outcome = await self._caller.call(bulk_address(read.address), read.message, (), attempt)
+            else:
+                outcome = await self._watcher.read(read.address, read.range, read.replicas, attempt)
         except BlockStoreError as error:
             outcome = error
         finally:
@@ -373,13 +423,14 @@ class ChunkReader:
         return self.take_one(read, outcome)
 
     async def _read_combined(
-        self, address: Address, reads: Sequence[SingleRead], until: float
+        self, address: Address, reads: Sequence[SingleRead], deadline: Deadline
     ) -> list[bytes | None]:
         """Perform the reads of several tasks with one request, and return None for each that failed."""
         outcome: RpcResponse | BlockStoreError
         message = ReadFragments(tuple([read.range for read in reads]))
         try:
-            outcome = await self._caller.call(address, message, (), until)
+            attempt = self.new_attempt(reads[0].range.length, reads[0].sent, deadline)
+            outcome = await self._caller.call(address, message, (), attempt)
         except BlockStoreError as error:
             outcome = error
         if isinstance(outcome, RpcResponse | DeadlineExceeded):
@@ -394,12 +445,12 @@ class ChunkReader:
         """Remove a finished read from the load of its disk."""
         self._nodes.add_load(read.range.disk, -read.range.length)
 
-    def plan_one(self, request: ValueRange, deadline: float) -> SingleRead | None:
+    def plan_one(self, request: ValueRange, deadline: Deadline) -> SingleRead | None:
         """Plan a read from the preferred member, or return None if no healthy member has the entire range."""
         plan = self._plan(request, deadline)
         return plan[0] if len(plan) == 1 else None
 
-    def _plan(self, request: ValueRange, deadline: float) -> list[SingleRead]:
+    def _plan(self, request: ValueRange, deadline: Deadline) -> list[SingleRead]:
         """Plan reads from the preferred replica, or from each data shard that the range covers.
 
         The plan is empty if a required member is unhealthy or the value has several extents.
@@ -418,20 +469,25 @@ class ChunkReader:
             disks = placement.disks
             parts = [(disks[shard], first, last) for shard, first, last in parts_of(extent, start, end)]
         crc = extent.crc if end - start == extent.length and len(parts) == 1 else UNKNOWN_CRC
-        until = min(deadline, now + self._attempt_timeout(end - start))
+        replicas = placement.disks if placement.k == 1 else ()
         plan: list[SingleRead] = []
         for disk, first, last in parts:
             address = nodes.address_of_disk(disk)
             if address is None or not nodes.is_healthy(disk, now):
                 return []
             fragment_range = FragmentRange(disk, extent.chunk, extent.offset + first, last - first, crc)
-            plan.append(SingleRead(address, fragment_range, now, until))
+            plan.append(SingleRead(address, fragment_range, now, deadline, replicas))
         return plan
 
-    def _attempt_timeout(self, n_bytes: int) -> float:
-        """Return the seconds to wait for a read of this size before querying other members."""
+    def new_attempt(self, n_bytes: int, now: float, deadline: Deadline) -> Attempt:
+        """Return the deadline of a read of this size, after which other members are queried."""
         hedge = self._hedge
-        return hedge.delay(n_bytes) if hedge.may_spend else ATTEMPT_SECONDS + hedge.patience_seconds
+        if not hedge.may_spend:
+            return Attempt(now, deadline, hedge.timeout.seconds)
+        if n_bytes < BULK_BYTES_MIN:
+            return Attempt(now, deadline, hedge.delay(n_bytes), 0.0)
+        seconds = hedge.pause_seconds(n_bytes)
+        return Attempt(now, deadline, seconds, seconds)
 
     def take_one(self, read: SingleRead, outcome: RpcResponse | BlockStoreError) -> bytes | None:
         """Record the latency of a single-member read, and return its verified bytes or None."""
@@ -444,12 +500,13 @@ class ChunkReader:
     ) -> list[bytes | None]:
         """Return the verified bytes of each range in one response, with None for failed ranges."""
         results: list[bytes | None] = [None] * len(reads)
-        if isinstance(outcome, DeadlineExceeded) and not self._hedge.patience_seconds:
+        if isinstance(outcome, DeadlineExceeded):
             self._hedge.try_spend()  # the retry is a hedge, and marks the node if it is late again
+            if reads[0].range.length >= BULK_BYTES_MIN:  # It has had much more than the usual latency.
+                self._nodes.note_late(reads[0].range.disk, self._caller.now())
             return results
         if isinstance(outcome, BlockStoreError):
-            since = self._caller.now() if self._hedge.patience_seconds else reads[0].sent
-            self._nodes.suspect(reads[0].range.disk, since)
+            self._nodes.suspect(reads[0].range.disk, reads[0].sent)
             log.info("read_failed at=%s why=%s", reads[0].address, outcome)
             return results
         try:
@@ -483,25 +540,13 @@ def _is_in_one_extent(extents: Sequence[Extent], start: int, end: int) -> bool:
 async def _fill_missing(
     requests: Sequence[ValueRange],
     results: Sequence[bytes | None],
-    read: Callable[[Sequence[ValueRange], float], Awaitable[Sequence[T]]],
-    deadline: float,
+    read: Callable[[Sequence[ValueRange], Deadline], Awaitable[Sequence[T]]],
+    deadline: Deadline,
 ) -> list[bytes | T]:
     """Replace each None in `results` by reading the corresponding request with `read`."""
     missing = [request for request, data in zip(requests, results, strict=True) if data is None]
     fetched = iter(await read(missing, deadline) if missing else ())
     return [next(fetched) if data is None else data for data in results]
-
-
-def _split_into_messages(sizes: Sequence[int]) -> Iterator[tuple[int, int]]:
-    """Yield index ranges that group reads of the given sizes into messages within the response limits."""
-    start = n_bytes = 0
-    for index, size in enumerate(sizes):
-        if index > start and (n_bytes + size > APPEND_BYTES_MAX or index - start == RANGES_PER_MESSAGE_MAX):
-            yield start, index
-            start, n_bytes = index, 0
-        n_bytes += size
-    if sizes:
-        yield start, len(sizes)
 
 
 def _join_pieces(request: ValueRange, pieces: list[bytes | None]) -> bytes | None:
@@ -527,252 +572,3 @@ def _results(reads: Iterable[ExtentRead]) -> list[Buffer]:
         assert read.result is not None
         pieces += read.result
     return pieces
-
-
-class _ReadBatch:
-    """A read message that is queued or in flight."""
-
-    __slots__ = ("address", "hedge_at", "is_late", "member_reads", "n_bytes", "sent")
-
-    def __init__(self, address: Address, member_reads: list[MemberRead], n_bytes: int) -> None:
-        self.address, self.member_reads, self.n_bytes = address, member_reads, n_bytes
-        self.sent = 0.0
-        self.hedge_at = 0.0
-        self.is_late = False
-
-
-class _HedgedRead:
-    """The state of one hedged read of several extents."""
-
-    def __init__(
-        self,
-        caller: Caller,
-        nodes: NodeTable,
-        rng: random.Random,
-        hedge: HedgeDelay,
-        payloads: list[Payload],
-    ) -> None:
-        self._caller, self._nodes, self._rng, self._hedge = caller, nodes, rng, hedge
-        self._payloads = payloads
-        self._flight = caller.call_group()
-        self._now = caller.now()
-        self._deadline = 0.0
-        self.failed: ExtentRead | None = None
-        """The read whose failure aborted the operation."""
-        self._n_open = 0  # reads without a result
-        self._newest_answered = 0.0  # latest send time among the answered requests
-        self._in_flight: dict[_ReadBatch, None] = {}  # in send order
-        self._in_flight_bytes: dict[Address, int] = {}
-        self._queued: dict[Address, deque[_ReadBatch]] = {}
-
-    async def run(self, reads: list[ExtentRead], deadline: float) -> None:
-        """Return when every read has its result."""
-        self._deadline = deadline
-        self._n_open = len(reads)
-        try:
-            self._send_next_requests(reads, is_late=False, may_probe=True)
-            while self._n_open:
-                completed = await self._flight.next(self._next_wakeup())
-                self._now = self._caller.now()
-                if completed is not None:
-                    self._on_response(*completed)
-                elif self._now >= deadline:
-                    raise self._timeout_error(next(read for read in reads if read.result is None))
-                else:
-                    self._hedge_late()
-        finally:
-            for batch in self._in_flight:
-                # slower than others, not just overload
-                if batch.is_late and batch.sent < self._newest_answered:
-                    self._nodes.note_late(batch.member_reads[0].disk, self._now)
-            self._flight.abandon()
-            for batches in (self._in_flight, *self._queued.values()):
-                for batch in batches:
-                    self._note_load(batch, -1)
-
-    def _next_wakeup(self) -> float:
-        """Return the earliest hedge time or the deadline, whichever comes first."""
-        until = self._deadline
-        for batch in self._in_flight:
-            if batch.hedge_at < until:
-                until = batch.hedge_at
-        return until
-
-    # --- requests
-
-    def _send_next_requests(
-        self, reads: Iterable[ExtentRead], *, is_late: bool, may_probe: bool = False
-    ) -> None:
-        """Send the next requests of these reads, batched by node."""
-        by_address: dict[Address, list[MemberRead]] = {}
-        unknown: list[MemberRead] = []
-        for read in reads:
-            member_reads = read.next_requests(is_late, self._in_order, self._is_healthy)
-            if may_probe and member_reads:
-                member_reads += read.probes(self._claim_probe)
-            for member_read in member_reads:
-                address = self._nodes.address_of_disk(member_read.disk)
-                if address is None:
-                    unknown.append(member_read)
-                else:
-                    self._nodes.add_load(member_read.disk, member_read.end - member_read.start)
-                    by_address.setdefault(address, []).append(member_read)
-            if read.result is not None:
-                self._n_open -= 1
-            elif read.is_stuck and not is_late:
-                self.failed = read
-                raise self._timeout_error(read) if self._now >= self._deadline else read.failure()
-        for address, asks in by_address.items():
-            self._send(address, asks)
-        if unknown:
-            for member_read in unknown:
-                member_read.read.on_failed(
-                    member_read,
-                    Unavailable(
-                        f"Cannot read from disk {member_read.disk} because the address of its node is "
-                        "unknown. The node may have been removed."
-                    ).with_remedy("Check `blockstore status`."),
-                )
-            self._send_next_requests(_distinct(member_read.read for member_read in unknown), is_late=is_late)
-
-    def _in_order(self, members: list[Member]) -> list[Member]:
-        """Return the members sorted by read preference."""
-        return self._nodes.sort_by_preference(members, self._now, self._rng)
-
-    def _is_healthy(self, disk: DiskId) -> bool:
-        return self._nodes.is_healthy(disk, self._now)
-
-    def _claim_probe(self, disk: DiskId) -> bool:
-        return self._nodes.claim_probe(disk, self._now)
-
-    def _send(self, address: Address, member_reads: list[MemberRead]) -> None:
-        """Queue the reads for a node in batches and send those that fit its in-flight limit."""
-        queued = self._queued.setdefault(address, deque())
-        sizes = [member_read.end - member_read.start for member_read in member_reads]
-        for first, last in _split_into_messages(sizes):
-            queued.append(_ReadBatch(address, member_reads[first:last], sum(sizes[first:last])))
-        self._start_queued(address)
-
-    def _start_queued(self, address: Address) -> None:
-        """Send a node's queued batches until its limit of in-flight bytes is reached."""
-        queued = self._queued.get(address)
-        in_flight_bytes = self._in_flight_bytes.get(address, 0)
-        while queued and (
-            not in_flight_bytes or in_flight_bytes + queued[0].n_bytes <= IN_FLIGHT_BYTES_PER_NODE_MAX
-        ):
-            batch = queued.popleft()
-            in_flight_bytes += batch.n_bytes
-            batch.sent = self._now
-            batch.hedge_at = self._now + self._hedge.delay(batch.n_bytes)
-            self._in_flight[batch] = None
-            ranges = tuple(
-                [
-                    FragmentRange(
-                        member_read.disk,
-                        member_read.read.extent.chunk,
-                        member_read.offset,
-                        member_read.end - member_read.start,
-                        member_read.crc,
-                    )
-                    for member_read in batch.member_reads
-                ]
-            )
-            until = min(self._deadline, self._now + ATTEMPT_SECONDS + self._hedge.patience_seconds)
-            self._flight.start(batch, address, ReadFragments(ranges), (), until)
-        self._in_flight_bytes[address] = in_flight_bytes
-
-    def _hedge_late(self) -> None:
-        """Hedge overdue requests while the budget lasts."""
-        for batch in list(self._in_flight):
-            if batch.hedge_at <= self._now:
-                batch.hedge_at = self._deadline
-                if self._hedge.try_spend():
-                    batch.is_late = True
-                    late = _distinct(
-                        member_read.read
-                        for member_read in batch.member_reads
-                        if member_read.read.result is None
-                    )
-                    self._send_next_requests(late, is_late=True)
-
-    # --- responses
-
-    def _on_response(self, batch: Any, outcome: RpcResponse | BlockStoreError) -> None:
-        """Pass a batch's outcome to its reads and send further requests for incomplete ones."""
-        assert isinstance(batch, _ReadBatch)
-        del self._in_flight[batch]
-        self._in_flight_bytes[batch.address] -= batch.n_bytes
-        self._note_load(batch, -1)
-        pending = [member_read.read for member_read in batch.member_reads if member_read.read.result is None]
-        if isinstance(outcome, RpcResponse):
-            self._payloads.append(outcome.payload)
-            self._newest_answered = max(self._newest_answered, batch.sent)
-            if self._now - batch.sent <= self._hedge.delay(batch.n_bytes):
-                for member_read in batch.member_reads:
-                    if member_read.is_probe:
-                        self._nodes.note_probe_answered(member_read.disk)
-            self._hedge.on_read(batch.n_bytes, self._now - batch.sent)
-            self._nodes.note_batch(batch.member_reads[0].disk, self._now - batch.sent)
-            self._take(batch, outcome)
-        else:
-            self._nodes.suspect(batch.member_reads[0].disk, self._now)
-            log.info("read_failed at=%s why=%s", batch.address, outcome)
-            for member_read in batch.member_reads:
-                member_read.read.on_failed(member_read, outcome)
-        incomplete: list[ExtentRead] = []
-        for read in _distinct(pending):
-            if read.result is None:
-                incomplete.append(read)
-            else:
-                self._n_open -= 1
-        if incomplete:
-            self._send_next_requests(incomplete, is_late=False)
-        self._start_queued(batch.address)
-
-    def _take(self, batch: _ReadBatch, response: RpcResponse) -> None:
-        """Pass each range of a response to the read that requested it."""
-        data, view = response.message, response.payload.view
-        failed: Mapping[int, Any] = data.failed if isinstance(data, FragmentData) else {}
-        expected = sum(
-            member_read.end - member_read.start
-            for index, member_read in enumerate(batch.member_reads)
-            if index not in failed
-        )
-        if (
-            not isinstance(data, FragmentData)
-            or len(data.crcs) != len(batch.member_reads)
-            or view.nbytes != expected
-        ):
-            error = ProtocolViolation(f"{batch.address} sent an invalid response to a read.")
-            for member_read in batch.member_reads:
-                member_read.read.on_failed(member_read, error)
-            return
-        position = 0
-        for index, (member_read, crc) in enumerate(zip(batch.member_reads, data.crcs, strict=True)):
-            if index in failed:
-                range_error = failed[index].to_error()
-                log.info(
-                    "fragment_read_failed disk=%d chunk=%s why=%s",
-                    member_read.disk,
-                    member_read.read.extent.chunk,
-                    range_error,
-                )
-                member_read.read.on_failed(member_read, range_error)
-            else:
-                end = position + member_read.end - member_read.start
-                member_read.read.on_data(member_read, view[position:end], crc)
-                position = end
-
-    def _note_load(self, batch: _ReadBatch, sign: int) -> None:
-        """Add the batch's bytes to the load of its disks, or subtract them if `sign` is -1."""
-        for member_read in batch.member_reads:
-            self._nodes.add_load(member_read.disk, sign * (member_read.end - member_read.start))
-
-    def _timeout_error(self, read: ExtentRead) -> DeadlineExceeded:
-        chunk, disks = read.extent.chunk, read.placement.disks
-        return DeadlineExceeded(f"Timed out reading chunk {chunk} from disks {disks}.")
-
-
-def _distinct(reads: Iterable[ExtentRead]) -> list[ExtentRead]:
-    """Remove duplicates, preserving order."""
-    return list(dict.fromkeys(reads))

@@ -8,13 +8,17 @@ because the owner may seal it there. Later acknowledgements are ignored.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 
 from blockstore.codec.files.fragment_file import RECORDS_MAX, n_pieces
 from blockstore.codec.messages import FragmentSpec, Placement
-from blockstore.config import MEMBER_LATE_SECONDS
+from blockstore.config import MEMBER_LATE_SECONDS, STALL_SECONDS_MAX
 from blockstore.errors import FragmentFull, ProtocolViolation
 from blockstore.ids import ChunkId, DiskId
+from blockstore.runtime.deadlines import (
+    Attempt,
+)
 
 
 class ChunkWriter:
@@ -43,7 +47,8 @@ class ChunkWriter:
         self.broken = False
         self._n_records = 0  # per fragment; small appends fill the record log before the data area
         self._acked: dict[int, int] = {shard_index: 0 for shard_index, _ in self.members}
-        self._sent: deque[tuple[int, float]] = deque()  # (end, send time) of unacknowledged appends
+        self._sent: deque[tuple[int, float, dict[int, Attempt]]] = deque()
+        """The end, the send time and the calls by shard of each unacknowledged append."""
 
     def reserve(self, fragment_bytes: int, now: float) -> int:
         """Reserve space for an append to every member, and return its offset.
@@ -58,8 +63,34 @@ class ChunkWriter:
             raise FragmentFull
         self._n_records = n_records
         self.reserved = offset + fragment_bytes
-        self._sent.append((self.reserved, now))
+        self._sent.append((self.reserved, now, {}))
         return offset
+
+    def new_attempt(self, shard_index: int) -> Attempt:
+        """Return the deadline of the call that sends the last reserved append to a member.
+
+        It is independent of the write's deadline, because other writes append behind it.
+        """
+        _, now, attempts = self._sent[-1]
+        attempts[shard_index] = attempt = Attempt(now, math.inf, STALL_SECONDS_MAX, STALL_SECONDS_MAX)
+        return attempt
+
+    def owed_attempts(self, shard_index: int) -> list[Attempt]:
+        """Return the calls that a member has not acknowledged, oldest first."""
+        acked = self._acked[shard_index]
+        return [calls[shard_index] for end, _, calls in self._sent if end > acked and shard_index in calls]
+
+    @property
+    def moved_at(self) -> float:
+        """When an unacknowledged append last made progress."""
+        moved = (call.moved_at for _, _, calls in self._sent for call in calls.values() if call.has_moved)
+        return max(moved, default=-math.inf)
+
+    def abandon_appends(self) -> None:
+        """Withdraw the appends that are still queued. No append may follow."""
+        for _, _, attempts in self._sent:
+            for attempt in attempts.values():
+                attempt.abandon()
 
     def spec(self, shard_index: int, offset: int) -> FragmentSpec | None:
         """Return the specification that creates the fragment if `offset` is 0, otherwise None."""
@@ -90,12 +121,13 @@ class ChunkWriter:
         """Freeze the chunk at its acknowledged length because a member failed or was late."""
         assert shard_index in self._acked
         self.broken = True
+        self.abandon_appends()
 
     def late(self, now: float, late_seconds: float = MEMBER_LATE_SECONDS) -> list[tuple[int, DiskId]]:
         """Return the members whose acknowledgement has been outstanding for at least `late_seconds`."""
         if not self._sent or self.broken:
             return []
-        end, sent_at = self._sent[0]
+        end, sent_at, _ = self._sent[0]
         if now - sent_at < late_seconds:
             return []
         return [(shard_index, disk) for shard_index, disk in self.members if self._acked[shard_index] < end]

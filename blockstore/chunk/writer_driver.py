@@ -12,6 +12,7 @@ order, so fragments grow in offset order even with concurrent tasks. All I/O goe
 from __future__ import annotations
 
 import logging
+import math
 import random
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Sequence
@@ -19,14 +20,19 @@ from typing import Any
 
 from blockstore.backoff import backoff_delay
 from blockstore.chunk.gathered import GatheredValue, ValueView
-from blockstore.chunk.hedging import Quantile
+from blockstore.chunk.lateness import MemberLateness
 from blockstore.chunk.node_table import NodeTable
 from blockstore.chunk.striping import data_shards, next_append, piece_bytes_max, unit_of
 from blockstore.chunk.writer import ChunkWriter
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.erasure import erasure_code
 from blockstore.codec.messages import AppendFragment, Extent, FragmentAppended, Granted
-from blockstore.config import MEMBER_LATE_SECONDS, SHARD_ALIGN_BYTES, SHARD_UNIT_BYTES
+from blockstore.config import (
+    KEEPALIVE_SECONDS,
+    MEMBER_LATE_SECONDS,
+    SHARD_ALIGN_BYTES,
+    SHARD_UNIT_BYTES,
+)
 from blockstore.errors import (
     BlockStoreError,
     Busy,
@@ -39,12 +45,25 @@ from blockstore.errors import (
     Unavailable,
 )
 from blockstore.ids import ChunkId, DiskId, MiB
-from blockstore.runtime.interfaces import Address, Buffer, Caller, CallGroup, RpcResponse
+from blockstore.runtime.deadlines import (
+    Deadline,
+    exclude,
+    restart,
+)
+from blockstore.runtime.interfaces import (
+    Address,
+    Buffer,
+    Caller,
+    CallGroup,
+    RpcResponse,
+    bulk_address,
+)
+from blockstore.runtime.window import GROW_SECONDS, SendWindow
 
 log = logging.getLogger(__name__)
 
 RequestGrant = Callable[
-    [tuple[tuple[ChunkId, int], ...], tuple[DiskId, ...], float],
+    [tuple[tuple[ChunkId, int], ...], tuple[DiskId, ...], Deadline],
     Awaitable[Granted],
 ]
 """A function that requests a chunk from the owner, called with `(finished, avoid, deadline)` as in `Grant`.
@@ -57,6 +76,9 @@ PIECES_IN_FLIGHT = 4
 
 The next pieces are in transit while a member syncs one. A deeper pipeline only fills queues.
 """
+
+BYTES_IN_FLIGHT_MIN = 8 * MiB
+"""The smallest window. With two full appends, the link carries one while the disks sync the other."""
 
 BYTES_IN_FLIGHT_MAX = 32 * MiB
 """The limit per writer. It is half of a connection's send buffer, so appends alone never cause `Busy`."""
@@ -74,6 +96,7 @@ Transient disk and node errors are exempt and are retried until the deadline.
 """
 
 _WAIT_SECONDS = 0.002
+_CHECK_SECONDS = 0.05
 _PAUSE_SECONDS_MIN = 0.02
 _PAUSE_SECONDS_MAX = 0.3
 _GRACE_SECONDS = 0.05
@@ -124,14 +147,18 @@ class DataWriter:
         grant: RequestGrant,
         rng: random.Random,
         chunks_open_max: int = 4,
+        keepalive: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
+        """Create a writer. It calls `keepalive` during slow writes, whose grants would otherwise expire."""
         self._caller, self._nodes, self._grant, self._rng = caller, nodes, grant, rng
         self._chunks_open_max = chunks_open_max
         self._open: list[_Chunk] = []
         self._n_granting = 0
         self._finished: list[tuple[ChunkId, int]] = []
         self._avoid_until: dict[DiskId, float] = {}
-        self._append_seconds = Quantile(0.0)
+        self._keepalive, self._keepalive_at = keepalive, math.inf
+        self._lateness = MemberLateness(nodes.distance)
+        self.window = SendWindow(caller, BYTES_IN_FLIGHT_MIN, BYTES_IN_FLIGHT_MAX)
         self._spare_shards: list[bytearray] = []
         self._used_by_writes: dict[int, set[ChunkId]] = {}
         self._n_writes = 0
@@ -145,7 +172,7 @@ class DataWriter:
         return frozenset[ChunkId]().union(*self._used_by_writes.values())
 
     async def write(
-        self, data: Buffer | GatheredValue, deadline: float, part_bytes: int | None = None
+        self, data: Buffer | GatheredValue, deadline: Deadline, part_bytes: int | None = None
     ) -> tuple[Extent, ...]:
         """Write `data` and return its extents, which are durable on their entire write sets.
 
@@ -165,19 +192,21 @@ class DataWriter:
             del self._used_by_writes[write_id]
 
     async def _write(
-        self, view: ValueView, deadline: float, part_bytes: int | None, used: set[ChunkId]
+        self, view: ValueView, deadline: Deadline, part_bytes: int | None, used: set[ChunkId]
     ) -> tuple[Extent, ...]:
         """Append all of `view`, switching chunks after failures, and return the extents."""
         extents: list[Extent] = []
         position = 0
         n_failures, failure_detail = 0, ""
         while position < view.nbytes:
-            if self._caller.now() >= deadline:
+            if self._caller.now() >= float(deadline):
                 raise self._timeout_error(view, position, failure_detail)
-            if self._in_flight_bytes() >= BYTES_IN_FLIGHT_MAX:
-                await self._caller.sleep(_WAIT_SECONDS)
-                continue
             chunk = await self._take_chunk(deadline)
+            if self.window.is_full:
+                if not await self.window.wait(deadline):
+                    raise self._timeout_error(view, position, failure_detail)
+                if chunk.is_closed:
+                    continue
             used.add(chunk.core.chunk)
             before = position
             position = await self._append(chunk, view, position, extents, deadline, part_bytes)
@@ -210,21 +239,21 @@ class DataWriter:
 
     # --- chunks
 
-    async def _take_chunk(self, deadline: float) -> _Chunk:
+    async def _take_chunk(self, deadline: Deadline) -> _Chunk:
         """Return the least loaded open chunk, or open a new one if all are busy or none exists."""
         while True:
             least = min(self._open, key=lambda chunk: chunk.in_flight_bytes, default=None)
-            if least is not None and least.in_flight_bytes < SHARE_BYTES:
+            if least is not None and (least.in_flight_bytes < SHARE_BYTES or self.window.is_full):
                 return least
             if len(self._open) + self._n_granting < self._chunks_open_max:
                 return await self._open_chunk(deadline)
             if least is not None:
                 return least
-            if self._caller.now() >= deadline:
+            if self._caller.now() >= float(deadline):
                 raise DeadlineExceeded("The write timed out while waiting for disk space to be allocated.")
             await self._caller.sleep(_WAIT_SECONDS)  # other tasks are requesting all allowed chunks
 
-    async def _open_chunk(self, deadline: float) -> _Chunk:
+    async def _open_chunk(self, deadline: Deadline) -> _Chunk:
         """Obtain a new chunk from the owner, reporting the finished chunks in the same request."""
         now = self._caller.now()
         self._avoid_until = {disk: until for disk, until in self._avoid_until.items() if until > now}
@@ -237,6 +266,7 @@ class DataWriter:
             raise
         finally:
             self._n_granting -= 1
+        self._keepalive_at = now + KEEPALIVE_SECONDS
         placement = granted.placement
         capacity = granted.capacity
         if placement.k > 1:
@@ -292,17 +322,18 @@ class DataWriter:
         view: ValueView,
         position: int,
         extents: list[Extent],
-        deadline: float,
+        deadline: Deadline,
         part_bytes: int | None,
     ) -> int:
-        """Append from `position` until the value or the chunk ends, and return the durable position.
+        """Append from `position` and return the durable position.
 
+        This returns when the value or the chunk ends, or when it is the turn of other writes.
         The extents of the durable data are added to `extents`.
         """
         core = chunk.core
         flight = self._caller.call_group()
         pending: deque[_Piece] = deque()
-        posted_end = position
+        posted_end = start = position
         chunk.n_users += 1
         try:
             while True:
@@ -310,36 +341,45 @@ class DataWriter:
                     posted_end < view.nbytes
                     and not chunk.is_closed
                     and len(pending) < PIECES_IN_FLIGHT
-                    and (not pending or self._in_flight_bytes() < BYTES_IN_FLIGHT_MAX)
+                    and (posted_end == start or not self.window.is_full)
                 ):
-                    piece = self._post(chunk, flight, view, posted_end, deadline, part_bytes)
+                    piece = self._post(chunk, flight, view, posted_end, part_bytes)
                     if piece is None:
                         break
                     pending.append(piece)
                     posted_end = piece.value_end
+                if core.broken or not pending:
+                    return position
+                await self._wait(chunk, flight, pending[0], deadline, view, position)
                 while pending and pending[0].fragment_end <= core.acknowledged:
                     done = pending.popleft()
-                    chunk.in_flight_bytes -= done.n_bytes
-                    self._recycle_shards(done.parity)
+                    self._on_durable(chunk, done, deadline)
                     extents += done.extents
                     position = done.value_end
-                if core.broken or (not pending and (chunk.is_closed or position == view.nbytes)):
-                    return position
-                if pending:
-                    await self._wait(chunk, flight, pending[0], deadline, view, position)
         finally:
             flight.abandon()
             chunk.n_users -= 1
             for piece in pending:
-                chunk.in_flight_bytes -= piece.n_bytes
+                self._release(chunk, piece)
             if pending:
                 # The write was interrupted and the members' responses are discarded, so the chunk cannot
                 # continue.
                 self._close(chunk)
+                if not chunk.n_users:
+                    core.abandon_appends()
             self._report(chunk)
 
-    def _in_flight_bytes(self) -> int:
-        return sum(chunk.in_flight_bytes for chunk in self._open)
+    def _on_durable(self, chunk: _Chunk, piece: _Piece, deadline: Deadline) -> None:
+        self.window.moved_at = now = self._caller.now()
+        restart(deadline, now)
+        self.window.on_completed(piece.n_bytes, now - piece.posted)
+        self._release(chunk, piece)
+        self._recycle_shards(piece.parity)
+
+    def _release(self, chunk: _Chunk, piece: _Piece) -> None:
+        """Remove a piece from the bytes in flight."""
+        chunk.in_flight_bytes -= piece.n_bytes
+        self.window.release(piece.n_bytes)
 
     def _post(
         self,
@@ -347,7 +387,6 @@ class DataWriter:
         flight: CallGroup,
         view: ValueView,
         start: int,
-        deadline: float,
         part_bytes: int | None,
     ) -> _Piece | None:
         """Send the next piece to every member.
@@ -378,7 +417,7 @@ class DataWriter:
                     ).with_remedy("Check `blockstore status`."),
                 )
                 return None
-            addresses.append(address)
+            addresses.append(bulk_address(address))
         now = self._caller.now()
         try:
             offset = core.reserve(unit, now)
@@ -406,8 +445,10 @@ class DataWriter:
         for (shard_index, disk), address in zip(core.members, addresses, strict=True):
             crc, spec = crcs[shard_index], core.spec(shard_index, offset)
             message = AppendFragment(disk, core.chunk, core.epoch, offset, crc, spec, core.token)
-            flight.start((posted, shard_index, disk), address, message, payloads[shard_index], deadline)
+            attempt = core.new_attempt(shard_index)
+            flight.start((posted, shard_index, disk), address, message, payloads[shard_index], attempt)
         chunk.in_flight_bytes += length
+        self.window.in_flight_bytes += length
         return posted
 
     async def _wait(
@@ -415,24 +456,33 @@ class DataWriter:
         chunk: _Chunk,
         flight: CallGroup,
         oldest: _Piece,
-        deadline: float,
+        deadline: Deadline,
         view: ValueView,
         position: int,
     ) -> None:
         """Process one response, or fail the members that are late."""
-        late_seconds = min(max(MEMBER_LATE_SECONDS, 4 * self._append_seconds.p95), 4 * MEMBER_LATE_SECONDS)
-        completed = await flight.next(min(deadline, oldest.posted + late_seconds))
-        if completed is None and self._caller.now() < deadline:
-            completed = await flight.next(min(deadline, self._caller.now() + _GRACE_SECONDS))
+        now, expiry = self._caller.now(), float(deadline)
+        if now >= self._keepalive_at and now - oldest.posted > GROW_SECONDS and self._keepalive is not None:
+            self._keepalive_at = now + KEEPALIVE_SECONDS
+            await self._keepalive()
+        completed = await flight.next(
+            min(expiry, max(oldest.posted + MEMBER_LATE_SECONDS, now + _CHECK_SECONDS))
+        )
+        if completed is None and self._caller.now() < expiry:
+            completed = await flight.next(min(expiry, self._caller.now() + _GRACE_SECONDS))
         if completed is not None:
             self._on_response(chunk, *completed)
             return
-        now = self._caller.now()
-        if now >= deadline:
+        now, moved_at = self._caller.now(), chunk.core.moved_at
+        self.window.moved_at = max(self.window.moved_at, moved_at)
+        exclude(deadline, oldest.posted, moved_at)
+        if now >= float(deadline):
             raise self._timeout_error(view, position)
-        late = chunk.core.late(now, late_seconds)
+        late = self._lateness.find_stalled(chunk.core, now)
         for shard_index, disk in late:
-            error = DeadlineExceeded(f"Disk {disk} did not acknowledge a write within {late_seconds:.1f} s.")
+            error = DeadlineExceeded(
+                f"Disk {disk} did not acknowledge a write within {now - oldest.posted:.1f} s."
+            )
             self._member_failed(chunk, shard_index, disk, error)
         if len(late) == len(chunk.core.members) > 1:
             # All members are late: blame the load or the local network, not the disks.
@@ -451,8 +501,8 @@ class DataWriter:
             except ProtocolViolation as violation:
                 self._member_failed(chunk, shard_index, disk, violation)
             else:
-                self._append_seconds.add(self._caller.now() - piece.posted)
-        else:
+                self._lateness.on_ack(disk, piece.posted, self._caller.now())
+        elif not (chunk.core.broken and isinstance(outcome, DeadlineExceeded)):  # Such a call was abandoned.
             self._member_failed(chunk, shard_index, disk, outcome)
 
     def _timeout_error(self, view: ValueView, position: int, detail: str = "") -> DeadlineExceeded:

@@ -10,6 +10,7 @@ A retry is the same message with the same request ID and is applied at most once
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
@@ -18,12 +19,11 @@ from typing import TypeVar
 
 import msgspec
 
-from blockstore import config
 from blockstore.backoff import Backoff
 from blockstore.chunk.client import NodeTable, ShortCircuitReader
 from blockstore.chunk.node_table import address_in
 from blockstore.client.exact_policies import with_exact_policies
-from blockstore.client.timeouts import TimeLimit, seconds
+from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import FetchView, View, VolumeView
 from blockstore.codec.wire.general_messages import Request, check_response
 from blockstore.errors import (
@@ -42,6 +42,12 @@ from blockstore.errors import (
     kind_words,
 )
 from blockstore.ids import NodeId, RequestId, SessionId
+from blockstore.runtime.deadlines import (
+    Attempt,
+    AttemptTimeout,
+    Deadline,
+    deadline_after,
+)
 from blockstore.runtime.interfaces import Address, Caller, LocalFiles, describe_node
 
 A = TypeVar("A")
@@ -49,9 +55,6 @@ T = TypeVar("T")
 
 HEDGE_SECONDS = 0.1
 """Delay before the next node is queried as well. A healthy node returns a view in about a millisecond."""
-
-PEER_PATIENCE_SECONDS = 10.0
-"""The extra time for each attempt at another site. A link of 1 Mbit/s carries a full listing page in less."""
 
 BACKOFF_SECONDS_MIN = 0.02
 BACKOFF_SECONDS_MAX = 0.3
@@ -127,17 +130,15 @@ class ClusterSession:
         max_backoff: float = BACKOFF_SECONDS_MAX,
         diagnose: Callable[[], str] = str,
         trust: Callable[[Sequence[str]], None] | None = None,
-        patience_seconds: float = 0.0,
     ) -> None:
         """Create a session without connecting.
 
         `max_backoff` caps the backoff between attempts, and `diagnose` is passed to `AttemptLog`. `trust` is
         called with the cluster's certificate authorities other than the one that signed the client's
-        credential. `patience_seconds` is for a cluster behind a slow link, where a repeated request only adds
-        to the queue: it extends every attempt and disables hedged reads.
+        credential.
         """
         assert seeds
-        self.patience_seconds = patience_seconds
+        self._attempt_timeout = AttemptTimeout()
         self.trust = trust
         self.reconnect: Callable[[], AbstractAsyncContextManager[ClusterSession]] | None = None
         """Opens a session with the same store under trio, for work that needs trio."""
@@ -168,7 +169,7 @@ class ClusterSession:
         """
         return self._cluster or self._view.cluster if self._view else ""
 
-    async def fetch_identity(self, deadline: float) -> tuple[str, float]:
+    async def fetch_identity(self, deadline: Deadline) -> tuple[str, float]:
         """Return the cluster's ID and creation time. Nodes of early releases report the time as 0.0."""
         view = self._view or await self.fetch_view("", deadline)
         return self.cluster_id, view.created
@@ -187,7 +188,6 @@ class ClusterSession:
             max_backoff=self._max_backoff,
             diagnose=self._diagnose,
             trust=self.trust,
-            patience_seconds=self.patience_seconds,
         )
         session.reconnect = self.reconnect
         return session
@@ -200,6 +200,10 @@ class ClusterSession:
     def new_attempts(self) -> AttemptLog:
         """Return an empty log for the failed attempts of one operation."""
         return AttemptLog(self._diagnose)
+
+    def new_attempt(self, deadline: Deadline, wait: float = 0.0) -> Attempt:
+        """Return the deadline of one call that starts now, and that the node may delay by `wait` seconds."""
+        return Attempt(self.caller.now(), deadline, wait + self._attempt_timeout.seconds)
 
     def next_request(self) -> RequestId:
         """Allocate the ID for a new control plane request."""
@@ -222,7 +226,7 @@ class ClusterSession:
         Refresh the view if the cached level is lower.
         """
         if self.level < level:
-            deadline = self.caller.now() + seconds(timeout)
+            deadline = deadline_after(self.caller.now(), timeout)
             self.learn(await self.retry(lambda: self.fetch_view("", deadline), deadline))
         return self.level >= level
 
@@ -276,7 +280,7 @@ class ClusterSession:
             address = next(matches, replace(address, cluster=self._cluster))
         self._preferred = address
 
-    async def fetch_view(self, volume: str, deadline: float, avoid: Address | None = None) -> View:
+    async def fetch_view(self, volume: str, deadline: Deadline, avoid: Address | None = None) -> View:
         """Return the view from the first node that responds.
 
         Nodes are queried in order, with hedging. `avoid` names a node that just failed and is queried last.
@@ -285,7 +289,8 @@ class ClusterSession:
             Unavailable: No node responded.
         """
         caller = self.caller
-        until = min(deadline, caller.now() + config.ATTEMPT_SECONDS + self.patience_seconds)
+        first = self.new_attempt(deadline)
+        calls: list[Attempt] = []
         request = FetchView(volume, self.revision)
         attempts = self.new_attempts()
         stale: View | None = None
@@ -293,18 +298,16 @@ class ClusterSession:
         flight = caller.call_group()
         try:
             candidates = self._candidates(avoid)
-            target = candidates[0]
             n_in_flight = 0
             while n_in_flight or candidates:
                 if candidates:
                     target = candidates.pop(0)
-                    flight.start(target, target, request, (), until)
+                    calls.append(self.new_attempt(deadline) if calls else first)
+                    flight.start(target, target, request, (), calls[-1])
                     n_in_flight += 1
-                hedge_at = min(until, caller.now() + HEDGE_SECONDS) if candidates else until
-                completed = await flight.next(hedge_at)
+                completed = await flight.next(caller.now() + HEDGE_SECONDS if candidates else math.inf)
                 if completed is None:
-                    if caller.now() >= until:
-                        attempts.add(target, DeadlineExceeded("timed out"))
+                    if not candidates:
                         break
                     continue
                 n_in_flight -= 1
@@ -325,20 +328,25 @@ class ClusterSession:
                 if view.revision < self.revision:
                     stale = view  # This node lags. Use its view only if no other node responds.
                     continue
+                self._attempt_timeout.on_response(caller.now() - first.began)
                 self.learn(view)
                 self._prefer(address)
                 return view
         finally:
             flight.abandon()
+            for call in calls:
+                call.abandon()
         if stale is not None:
             return stale
         if refused is not None:
             raise refused
+        if isinstance(attempts.best_error, DeadlineExceeded):
+            self._attempt_timeout.on_timeout(first)
         raise Unavailable(
             f"Cannot reach any node of the store: {attempts.describe()}."
         ) from attempts.best_error
 
-    async def retry(self, operation: Callable[[], Awaitable[T]], deadline: float) -> T:
+    async def retry(self, operation: Callable[[], Awaitable[T]], deadline: Deadline) -> T:
         """Return the result of `operation`, retrying with backoff until the deadline."""
         backoff = self.new_backoff()
         while True:
@@ -346,10 +354,10 @@ class ClusterSession:
                 return await operation()
             except BlockStoreError as error:
                 pause = backoff.next()
-                if not may_retry(error) or self.caller.now() + pause >= deadline:
+                if not may_retry(error) or self.caller.now() + pause >= float(deadline):
                     raise
                 await self.caller.sleep(pause)
-                if self.caller.now() + BACKOFF_SECONDS_MIN >= deadline:
+                if self.caller.now() + BACKOFF_SECONDS_MIN >= float(deadline):
                     raise  # The sleep overran. Another attempt would only report a timeout.
 
     def prefer(self, node: Address) -> None:
@@ -363,7 +371,7 @@ class ClusterSession:
             self._preferred = leader
 
     async def fetch_volume(
-        self, name: str, kind: str, deadline: float, avoid: Address | None = None
+        self, name: str, kind: str, deadline: Deadline, avoid: Address | None = None
     ) -> VolumeView:
         """Look up a volume by name. `kind` is used only in error messages.
 
@@ -389,17 +397,16 @@ class ClusterSession:
             raise NotFound(f"{kind_words(kind)} {name!r}", kind_words(kind), name)
         return volume
 
-    async def _fetch_view_from(self, name: str, node: Address, deadline: float) -> View:
+    async def _fetch_view_from(self, name: str, node: Address, deadline: Deadline) -> View:
         """Fetch and cache one node's view, which includes the named volume if it exists."""
-        until = min(deadline, self.caller.now() + config.ATTEMPT_SECONDS + self.patience_seconds)
         message = FetchView(name, self.revision)
-        response = await self.caller.call(node, message, (), until)
+        response = await self.caller.call(node, message, (), self.new_attempt(deadline))
         response.payload.release()
         view = with_exact_policies(check_response(message, response.message))
         self.learn(view)
         return view
 
-    async def control(self, message: Request[A], deadline: float, wait: float = 0.0) -> A:
+    async def control(self, message: Request[A], deadline: Deadline, wait: float = 0.0) -> A:
         """Send a request to the control plane, trying each node in turn and following `NotLeader` redirects.
 
         `wait` is how long the node may delay its response on purpose, as in a long poll.
@@ -411,10 +418,16 @@ class ClusterSession:
         async def try_next_node() -> A:
             address = candidates.pop(0)
             candidates.append(address)
+            attempt = self.new_attempt(deadline, wait)
             try:
-                until = min(deadline, caller.now() + wait + config.ATTEMPT_SECONDS + self.patience_seconds)
-                response = await caller.call(address, message, (), until)
+                response = await caller.call(address, message, (), attempt)
             except BlockStoreError as error:
+                if (
+                    isinstance(error, DeadlineExceeded)
+                    and attempts.count >= len(candidates)
+                    and attempt.heard_at == attempt.began
+                ):
+                    self._attempt_timeout.on_timeout(attempt)
                 attempts.add(address, error)
                 candidates.extend(self._fall_back_to_seed(address, error))
                 leader = self._leader_in(error)
@@ -422,6 +435,7 @@ class ClusterSession:
                     candidates[:] = [leader, *(candidate for candidate in candidates if candidate != leader)]
                 raise
             response.payload.release()
+            self._attempt_timeout.on_response(caller.now() - attempt.began - wait)
             reply = with_exact_policies(check_response(message, response.message))
             if isinstance(reply, View):
                 self.learn(reply)

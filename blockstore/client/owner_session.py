@@ -15,6 +15,7 @@ other task runs between two awaits.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any, TypeVar
 
@@ -27,7 +28,7 @@ from blockstore.client.cluster import (
     may_retry,
 )
 from blockstore.client.failover_polling import FailoverPolling
-from blockstore.client.timeouts import TimeLimit, seconds
+from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import (
     ChangeKeys,
     LookupMany,
@@ -38,6 +39,7 @@ from blockstore.codec.messages import (
 )
 from blockstore.codec.wire.general_messages import check_response
 from blockstore.codec.wire.volume_messages import VolumeRequest
+from blockstore.config import STALL_SECONDS_MAX
 from blockstore.errors import (
     BlockStoreError,
     Busy,
@@ -52,11 +54,26 @@ from blockstore.errors import (
     other_kind,
     replaced,
 )
-from blockstore.ids import BY_NAME, NodeId, RequestId, SessionId, VolumeId
+from blockstore.ids import BY_NAME, KiB, MiB, NodeId, RequestId, SessionId, VolumeId
+from blockstore.runtime.deadlines import (
+    Attempt,
+    AttemptTimeout,
+    Deadline,
+    deadline_after,
+    exclude,
+)
 from blockstore.runtime.interfaces import Address, Buffer, Notifier, RpcResponse
+from blockstore.runtime.window import SendWindow
 
 FIRST_ATTEMPT_SECONDS = 0.5
-"""Timeout of the first attempt. An owner responds in milliseconds, so a slower one may have been replaced."""
+"""How long a quick first attempt may make no progress. Such an owner may have been replaced.
+
+It needs no timer, but is repeated if it expires. Other attempts watch for a new owner while they wait.
+"""
+
+QUICK_BYTES_MAX = 64 * KiB
+CAREFUL_SECONDS = 10.0
+"""There is no quick attempt for a larger payload, or for this long after a slow call."""
 
 CALL_SECONDS = 0.002
 """Extra time per in-flight call, added to each attempt's timeout.
@@ -69,6 +86,13 @@ CALLS_IN_FLIGHT_MAX = 512
 
 WATCH_SECONDS = 0.25
 """How often a pending retry checks with the control plane whether the owner has changed."""
+
+WINDOWED_BYTES_MIN = 8 * KiB
+PAYLOAD_WINDOW_BYTES = 2 * MiB, 16 * MiB
+"""The range of the window for payloads of at least that size. An owner rejects what its queue cannot hold."""
+
+BUSY_PAUSE_SECONDS_MAX = 2.0
+"""Such a payload is repeated ever more rarely, up to this interval, while the owner is busy."""
 
 LOOKUPS_IN_FLIGHT = 4
 
@@ -99,7 +123,10 @@ class OwnerSession:
         self._refreshing = False
         self._polling = FailoverPolling()
         self._n_calls = 0
-        self._waiting: dict[Notifier, None] = {}  # Calls waiting for a slot, in FIFO order.
+        self._careful_until = self._slot_freed_at = -math.inf
+        self._payloads = SendWindow(cluster.caller, *PAYLOAD_WINDOW_BYTES)
+        self._attempt_timeout = AttemptTimeout()
+        self._waiting: dict[object, Notifier] = {}  # Calls waiting for a slot, in FIFO order.
 
     async def fetch_view(self, timeout: TimeLimit) -> VolumeView:
         """Return the control plane's view of the volume. Raise `NotFound` if the volume does not exist."""
@@ -118,17 +145,24 @@ class OwnerSession:
 
     # --- Requests
 
-    def _deadline(self, timeout: TimeLimit) -> float:
+    def _deadline(self, timeout: TimeLimit) -> Deadline:
         """Return the deadline of an operation that starts now."""
-        return self._caller.now() + seconds(timeout)
+        return deadline_after(self._caller.now(), timeout)
 
     async def call(
-        self, op: VolumeRequest[object], payload: Sequence[Buffer], deadline: float
+        self,
+        op: VolumeRequest[object],
+        payload: Sequence[Buffer],
+        deadline: Deadline,
+        windowed_bytes: int = 0,
     ) -> RpcResponse:
         """Send `op` to the owner, with retries, and return the response.
 
-        The owner's non-retryable errors propagate. Raises `Unavailable` at the deadline.
+        The owner's non-retryable errors propagate. Raises `Unavailable` at the deadline. Only
+        `_call_in_window` passes `windowed_bytes`.
         """
+        if payload and not windowed_bytes and (n_bytes := sum(map(len, payload))) >= WINDOWED_BYTES_MIN:
+            return await self._call_in_window(op, payload, deadline, n_bytes)
         if self._waiting or self._n_calls >= CALLS_IN_FLIGHT_MAX:
             await self._wait_for_slot(deadline)
         self._n_calls += 1
@@ -139,9 +173,12 @@ class OwnerSession:
             owner = self._owner
             if owner is not None:
                 tried_epoch = self._epoch
-                until = self._until(FIRST_ATTEMPT_SECONDS, deadline)
                 try:
-                    return await self._caller.call(owner, self._message(number, op), payload, until)
+                    if began < self._careful_until or windowed_bytes > QUICK_BYTES_MAX:
+                        return await self._attempt(number, op, payload, began, deadline)
+                    seconds = FIRST_ATTEMPT_SECONDS + CALL_SECONDS * self._n_calls
+                    attempt = Attempt(began, deadline, seconds, seconds)
+                    return await self._caller.call(owner, self._message(number, op), payload, attempt)
                 except BlockStoreError as error:
                     _raise_if_final(error, op)
                     attempts.add(owner, error)
@@ -151,30 +188,51 @@ class OwnerSession:
             del self._pending[number]
             self._n_calls -= 1
             if self._waiting:
+                if (now := self._caller.now()) < float(deadline):
+                    self._slot_freed_at = now
                 self._wake_next()
 
-    async def _wait_for_slot(self, deadline: float) -> None:
+    async def _call_in_window(
+        self, op: VolumeRequest[object], payload: Sequence[Buffer], deadline: Deadline, n_bytes: int
+    ) -> RpcResponse:
+        """Make a call once the window has room for its payload."""
+        window = self._payloads
+        if window.is_full:
+            await window.wait(deadline)  # At the deadline, the call reports the timeout.
+        window.in_flight_bytes += n_bytes
+        began = self._caller.now()
+        try:
+            response = await self.call(op, payload, deadline, n_bytes)
+            window.moved_at = now = self._caller.now()
+            window.on_completed(n_bytes, now - began)
+            return response
+        finally:
+            window.release(n_bytes)
+
+    async def _wait_for_slot(self, deadline: Deadline) -> None:
         """Wait for a free call slot or the deadline.
 
         A waiting call has no request number yet, so it does not hold back `settled`.
         """
-        bell = self._caller.new_notifier()
-        self._waiting[bell] = None
+        ticket, began = object(), self._caller.now()
         try:
-            await bell.wait(deadline)
+            while True:
+                self._waiting[ticket] = notifier = self._caller.new_notifier()
+                await notifier.wait(float(deadline))
+                exclude(deadline, began, self._slot_freed_at)
+                if ticket not in self._waiting or self._caller.now() >= float(deadline):
+                    return
         except BaseException:
-            if bell not in self._waiting:  # Pass the wakeup on to the next waiter.
+            if ticket not in self._waiting:  # Pass the wakeup on to the next waiter.
                 self._wake_next()
             raise
         finally:
-            self._waiting.pop(bell, None)
+            self._waiting.pop(ticket, None)
 
     def _wake_next(self) -> None:
         """Wake the request that has waited longest, if any."""
-        bell = next(iter(self._waiting), None)
-        if bell is not None:
-            del self._waiting[bell]
-            bell.notify()
+        if self._waiting:
+            self._waiting.pop(next(iter(self._waiting))).notify()
 
     def _begin(self) -> int:
         """Allocate a request number. The caller must remove it from `_pending` when the request ends."""
@@ -188,7 +246,7 @@ class OwnerSession:
         number: int,
         op: VolumeRequest[object],
         payload: Sequence[Buffer],
-        deadline: float,
+        deadline: Deadline,
         attempts: AttemptLog,
         tried_epoch: int,
         began: float,
@@ -200,14 +258,18 @@ class OwnerSession:
         """
         caller = self._caller
         backoff, backoff_epoch = self.cluster.new_backoff(), tried_epoch
-        while (now := caller.now()) < deadline:
+        while (now := caller.now()) < float(deadline):
             has_new_epoch = self._epoch != tried_epoch
             tried_epoch = self._epoch
             owner = self._owner
             try:
                 if not has_new_epoch:
-                    until = min(now + backoff.next(), deadline)
+                    until = min(now + backoff.next(), float(deadline))
                     if isinstance(attempts.last, Busy):  # The owner is alive, so no failover is expected.
+                        if (n_bytes := sum(map(len, payload))) >= WINDOWED_BYTES_MIN:
+                            self._payloads.on_completed(2 * n_bytes, math.inf)
+                            pause = min(BUSY_PAUSE_SECONDS_MAX, (now - began) / 2) * self.cluster.rng.random()
+                            until = min(until + pause, float(deadline))
                         await caller.sleep(until - now)
                     elif has_new_epoch := await self._wait_for_new_epoch(began, until, deadline):
                         tried_epoch, owner = self._epoch, self._owner
@@ -222,7 +284,7 @@ class OwnerSession:
                 _raise_if_final(error, op)
                 # A lookup that the deadline cuts short reaches no node, which must not hide a known cause.
                 is_cause_known = not isinstance(attempts.best_error, DeadlineExceeded | ConnectionLost | None)
-                if caller.now() < deadline or not is_cause_known:
+                if caller.now() < float(deadline) or not is_cause_known:
                     attempts.add(owner or "no owner node", error)
                 self._follow_redirect(error)
         problem = (
@@ -234,7 +296,7 @@ class OwnerSession:
             f"{kind_words(self.kind).capitalize()} {self.name!r} {problem}: {attempts.describe()}."
         )
 
-    async def _wait_for_new_epoch(self, began: float, until: float, deadline: float) -> bool:
+    async def _wait_for_new_epoch(self, began: float, until: float, deadline: Deadline) -> bool:
         """Sleep until `until`, polling for a failover. Return True as soon as a new epoch is known."""
         caller, epoch = self._caller, self._epoch
         while self._epoch == epoch:
@@ -252,41 +314,57 @@ class OwnerSession:
         return not self._refreshing and self._polling.is_due(began, self._caller.now())
 
     async def _attempt(
-        self, number: int, op: VolumeRequest[object], payload: Sequence[Buffer], began: float, deadline: float
+        self,
+        number: int,
+        op: VolumeRequest[object],
+        payload: Sequence[Buffer],
+        began: float,
+        deadline: Deadline,
     ) -> RpcResponse:
         """Make one attempt at the last known owner. Abandon it if the control plane names a new owner."""
         owner, epoch, caller = self._owner, self._epoch, self._caller
         if owner is None:
             raise Unavailable("no node currently serves the volume")
-        until = self._until(config.ATTEMPT_SECONDS, deadline)
+        attempt = self._new_attempt(deadline, STALL_SECONDS_MAX)
         flight = caller.call_group()
         try:
-            flight.start(None, owner, self._message(number, op), payload, until)
+            flight.start(None, owner, self._message(number, op), payload, attempt)
             watch_at = caller.now() + WATCH_SECONDS
             while True:
                 check_at = self._polling.next_check(began, caller.now())
-                completed = await flight.next(min(until, watch_at, check_at))
+                completed = await flight.next(min(float(deadline), watch_at, check_at))
+                now = caller.now()
                 if completed is not None:
                     _, outcome = completed
                     if isinstance(outcome, BlockStoreError):
+                        if isinstance(outcome, DeadlineExceeded):
+                            self._attempt_timeout.on_timeout(attempt)
                         raise outcome
+                    self._attempt_timeout.on_response(now - attempt.began)
+                    if now - attempt.began > FIRST_ATTEMPT_SECONDS:
+                        self._careful_until = now + CAREFUL_SECONDS
                     return outcome
-                if caller.now() >= until:
+                if now >= float(deadline):
                     raise DeadlineExceeded(f"{owner} did not respond in time")
-                if self._epoch == epoch and (watch_at <= check_at or self._is_poll_due(began)):
-                    await self._watch(until)
+                if attempt.has_moved and now - attempt.moved_at < FIRST_ATTEMPT_SECONDS:
+                    watch_at = now + WATCH_SECONDS
+                    if payload:
+                        self._payloads.moved_at = now
+                elif self._epoch == epoch and (watch_at <= check_at or self._is_poll_due(began)):
+                    await self._watch(min(float(deadline), now + config.ATTEMPT_SECONDS))
                     watch_at = caller.now() + WATCH_SECONDS
                 if self._epoch != epoch:
                     raise NotOwner(self.volume, 0, self._epoch)
         finally:
+            attempt.abandon()
             flight.abandon()
 
-    def _until(self, seconds: float, deadline: float) -> float:
+    def _new_attempt(self, deadline: Deadline, hold_seconds: float = config.ATTEMPT_SECONDS) -> Attempt:
         """Return the deadline of an attempt that starts now."""
-        until = self._caller.now() + seconds + CALL_SECONDS * self._n_calls + self.cluster.patience_seconds
-        return until if until < deadline else deadline
+        seconds = self._attempt_timeout.seconds + CALL_SECONDS * self._n_calls
+        return Attempt(self._caller.now(), deadline, seconds, hold_seconds)
 
-    async def _watch(self, deadline: float) -> None:
+    async def _watch(self, deadline: Deadline) -> None:
         """Refresh the view, ignoring retryable errors."""
         try:
             await self._refresh(deadline)
@@ -307,7 +385,7 @@ class OwnerSession:
 
     # --- Owner discovery
 
-    async def _refresh(self, deadline: float) -> None:
+    async def _refresh(self, deadline: Deadline) -> None:
         """Refresh the volume view, asking the owner last, or pause if a refresh is under way."""
         if self._refreshing:  # Another task is already refreshing the view.
             await self._caller.sleep(HEDGE_SECONDS)
@@ -319,7 +397,7 @@ class OwnerSession:
             self._refreshing = False
             self._polling.on_lookup(started, self._caller.now())
 
-    async def _fetch_volume_view(self, deadline: float, avoid: Address | None = None) -> VolumeView:
+    async def _fetch_volume_view(self, deadline: Deadline, avoid: Address | None = None) -> VolumeView:
         """Fetch and adopt the volume's view, ending the session if the volume is gone."""
         try:
             view = await self.cluster.fetch_volume(self.name, self.kind, deadline, avoid)
@@ -369,7 +447,7 @@ class OwnerSession:
 
     # --- Batched requests
 
-    async def _call_many(self, ops: Sequence[LookupMany], deadline: float) -> list[RpcResponse]:
+    async def _call_many(self, ops: Sequence[LookupMany], deadline: Deadline) -> list[RpcResponse]:
         """Send lookups concurrently and return the responses in order. Retry failed ones individually."""
         responses: dict[int, RpcResponse] = {}
         if ops and (len(ops) == 1 or self._owner is None):
@@ -383,26 +461,26 @@ class OwnerSession:
         return [responses[index] for index in range(len(ops))]
 
     async def _call_concurrently(
-        self, ops: Sequence[LookupMany], owner: Address, deadline: float, responses: dict[int, RpcResponse]
+        self, ops: Sequence[LookupMany], owner: Address, deadline: Deadline, responses: dict[int, RpcResponse]
     ) -> None:
         """Make one attempt at each lookup that has no response yet."""
         flight = self._caller.call_group()
         waiting = [index for index in range(len(ops)) if index not in responses][::-1]
         numbers: list[int] = []
-        n_in_flight = 0
-        attempt_seconds = config.ATTEMPT_SECONDS + self.cluster.patience_seconds
-        until = min(deadline, self._caller.now() + attempt_seconds)
+        n_in_flight, began = 0, self._caller.now()
         try:
             while waiting or n_in_flight:
                 if waiting and n_in_flight < LOOKUPS_IN_FLIGHT:
                     index = waiting.pop()
                     number = self._begin()
                     numbers.append(number)
-                    flight.start(index, owner, self._message(number, ops[index]), (), until)
+                    flight.start(
+                        index, owner, self._message(number, ops[index]), (), self._new_attempt(deadline)
+                    )
                     n_in_flight += 1
                     continue
-                completed = await flight.next(until)
-                if completed is None:
+                completed = await flight.next(math.inf)
+                if completed is None or isinstance(completed[1], DeadlineExceeded):
                     return
                 n_in_flight -= 1
                 tag, outcome = completed
@@ -412,7 +490,7 @@ class OwnerSession:
                     self._follow_redirect(outcome)
                 else:
                     responses[index] = outcome
-                    until = min(deadline, self._caller.now() + attempt_seconds)
+                    exclude(deadline, began, self._caller.now())
         finally:
             flight.abandon()
             for number in numbers:

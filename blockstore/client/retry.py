@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from blockstore.client.cluster import ClusterSession
 from blockstore.client.timeouts import TimeLimit, seconds
+from blockstore.config import StallSeconds
 from blockstore.errors import in_use
+
+ATTEMPTS_MIN = 8
+"""Attempts that the default timeout allows in any case, because each may be a long transfer."""
 
 
 class ConflictRetry:
@@ -17,11 +21,13 @@ class ConflictRetry:
         """Start the timeout. `subject` names the updated item in error messages."""
         self._caller, self._subject = cluster.caller, subject
         self._deadline = self._caller.now() + seconds(timeout)
+        self._n_free = ATTEMPTS_MIN if isinstance(seconds(timeout), StallSeconds) else 0
         self._backoff = cluster.new_backoff()
 
     def check(self) -> None:
         """Raise `Unavailable` if the deadline has passed."""
-        if self._caller.now() >= self._deadline:
+        self._n_free -= 1
+        if self._n_free < 0 and self._caller.now() >= self._deadline:
             raise in_use(
                 f"{self._subject} was repeatedly modified by other clients until the operation timed out."
             )

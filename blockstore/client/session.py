@@ -70,6 +70,11 @@ from blockstore.errors import (
 )
 from blockstore.ids import BY_NAME, ChunkId, DiskId, MiB, VolumeId
 from blockstore.models.bucket import is_missing_object
+from blockstore.runtime.deadlines import (
+    Deadline,
+    deadline_after,
+    timeout_until,
+)
 from blockstore.runtime.interfaces import Buffer
 from blockstore.runtime.result_buffer import BytesAssembler
 
@@ -146,7 +151,9 @@ class VolumeSession(CombiningSession):
         self, cluster: ClusterSession, name: str, kind: str = "bucket", volume: VolumeId = BY_NAME
     ) -> None:
         super().__init__(cluster, name, kind, volume)
-        self._writer = DataWriter(cluster.caller, cluster.nodes, self._grant, cluster.rng)
+        self._writer = DataWriter(
+            cluster.caller, cluster.nodes, self._grant, cluster.rng, keepalive=self._try_keepalive
+        )
         self.streams = StreamSessions(self._new_sibling, cluster.caller.now)
         """Sessions for large values whose senders may stop halfway."""
         self.segments = SegmentReader(self)
@@ -229,6 +236,11 @@ class VolumeSession(CombiningSession):
         with suppress(InvalidRequest):
             await self.request(Delete(b""), timeout)
 
+    async def _try_keepalive(self) -> None:
+        """Send a keepalive without delaying a write for long. The commit reports any error that matters."""
+        with suppress(BlockStoreError):
+            await self.send_keepalive(config.ATTEMPT_SECONDS)
+
     def abandon_chunks(self, extents: Iterable[Extent]) -> None:
         """Stop writing to the chunks of these extents, which the owner has rejected."""
         self._writer.abandon_chunks({extent.chunk for extent in extents})
@@ -260,7 +272,7 @@ class VolumeSession(CombiningSession):
         return size, crc
 
     async def _grant(
-        self, finished: tuple[tuple[ChunkId, int], ...], avoid: tuple[DiskId, ...], deadline: float
+        self, finished: tuple[tuple[ChunkId, int], ...], avoid: tuple[DiskId, ...], deadline: Deadline
     ) -> Granted:
         """Ask the owner for a new chunk to write to, reporting finished chunks and disks to avoid."""
         message = Grant(finished, avoid)
@@ -303,9 +315,9 @@ class VolumeSession(CombiningSession):
         combined = None
         if self._should_combine(key, at, timeout):
             deadline = self._deadline(timeout)
-            combined = await self._look_up_combined(key, at, start, end)
+            combined = await self._look_up_combined(key, at, start, end, deadline)
             if combined is None:
-                timeout = max(0.0, deadline - self._caller.now())
+                timeout = timeout_until(deadline, self._caller.now())
         elif not at and (cached := await self.fetch_cached(key, start, end, timeout)) is not None:
             return cached[0].sequence, cached[1]
         while True:
@@ -376,7 +388,7 @@ class VolumeSession(CombiningSession):
         return buffer.take()
 
     async def _fetch_piece(
-        self, lookup: Found, at: int, start: int, end: int, deadline: float
+        self, lookup: Found, at: int, start: int, end: int, deadline: Deadline
     ) -> tuple[Found, bytes]:
         """Read one piece. Return it with the version's latest location, because the bytes may have moved."""
         entry = lookup.entry
@@ -397,13 +409,13 @@ class VolumeSession(CombiningSession):
                 await loss_check.on_failure(error, read[1])
             else:
                 return lookup, data
-            remaining = deadline - self._caller.now()
+            remaining = float(deadline) - self._caller.now()
             failure = f"{data_of(entry.key)} could not be read in time: {attempts.describe()}."
             if remaining <= 0:
                 raise Unavailable(failure)
             await self._caller.sleep(min(backoff.next(), remaining))
             await self._watch(deadline)
-            remaining = max(0.0, deadline - self._caller.now())
+            remaining = timeout_until(deadline, self._caller.now())
             try:
                 refreshed, inline = await self._look_up_again(entry, at, start, end, remaining)
             except Unavailable as error:
@@ -447,7 +459,7 @@ class VolumeSession(CombiningSession):
         ]
         values: list[bytes | None] = []
         remote: list[RemoteRead] = []
-        for op, response in zip(ops, await self._call_many(ops, now + seconds(timeout)), strict=True):
+        for op, response in zip(ops, await self._call_many(ops, deadline_after(now, timeout)), strict=True):
             n_before = len(remote)
             changed, lease_seconds = extract_values(op, response, values, remote)
             response.payload.release()

@@ -5,6 +5,9 @@ An owner frees a chunk once all its bytes have been committed, or once its sessi
 leak. Such values are therefore written in dedicated sessions. After a put fails, later puts get a new
 session, and the old one becomes idle when its last put ends.
 
+A session that has been idle for `KEEPALIVE_SECONDS` is not reused, because the owner might close its chunks
+before the next put commits.
+
 This needs no message, so it works for cancelled tasks, for commits with an unknown outcome, and with owners
 of every release.
 """
@@ -16,14 +19,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from blockstore.config import SESSION_IDLE_SECONDS
-
-KEEPALIVE_SECONDS = SESSION_IDLE_SECONDS / 6
-"""The keepalive interval of a session with a put in flight.
-
-A session that has been idle this long is not reused, because the owner might close its chunks before the next
-put commits.
-"""
+from blockstore.config import KEEPALIVE_SECONDS
 
 SESSION_SECONDS_MIN = 10.0
 """The minimum time for which a session accepts new puts, even after a failure.

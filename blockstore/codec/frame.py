@@ -19,6 +19,9 @@ A frame is little endian:
 The prefix has its own checksum, so a corrupt length is rejected immediately instead of causing a wait for
 bytes that never arrive.
 
+A pulse is an `Ok` response with call ID 0. Its payload is a sequence of 4-byte numbers: the CRC-32C of the
+rest, the period in milliseconds, the last call ID, flags (bit 0: moving), and the IDs of the advancing calls.
+
 A bus message consists of a version (1 byte), the CRC-32C of the rest (4 bytes), and one MessagePack message.
 
 Decoders raise `ProtocolViolation` for invalid input and `UnknownFormat` for another version.
@@ -33,7 +36,10 @@ import msgspec
 from fastcrc import crc32
 
 from blockstore.codec import messages
-from blockstore.config import FRAME_HEADER_BYTES_MAX, FRAME_PAYLOAD_BYTES_MAX
+from blockstore.config import (
+    FRAME_HEADER_BYTES_MAX,
+    FRAME_PAYLOAD_BYTES_MAX,
+)
 from blockstore.error_codes import undecodable_message
 from blockstore.errors import BlockStoreError, InvalidRequest, ProtocolViolation, UnknownFormat
 from blockstore.ids import NodeId
@@ -46,6 +52,7 @@ from blockstore.runtime.interfaces import (
     Buffer,
     FramePrefix,
     Message,
+    Pulse,
 )
 
 FRAME_VERSION: Final = 1
@@ -139,6 +146,21 @@ class FrameWire:
                 f"the peer sent a closing frame with an unexpected {type(message).__name__} message"
             )
         return message
+
+    def encode_pulse(self, pulse: Pulse) -> bytes:
+        """Encode the complete frame of a pulse."""
+        period_ms = min(round(pulse.seconds * 1000), _U32_MAX)
+        body = b"".join(map(_U32.pack, (period_ms, pulse.last_call_id, pulse.is_moving, *pulse.advancing)))
+        payload = _U32.pack(_iscsi(body)) + body
+        return self.encode(RESPONSE, 0, messages.Ok(), len(payload), 0) + payload
+
+    def decode_pulse(self, payload: Buffer) -> Pulse:
+        """Verify and decode the payload of a pulse."""
+        data = bytes(payload)
+        if len(data) < 16 or len(data) % 4 or data[:4] != _U32.pack(_iscsi(data[4:])):
+            raise ProtocolViolation("the peer sent a progress report that failed its checksum")
+        period_ms, last_call_id, flags, *advancing = (number for (number,) in _U32.iter_unpack(data[4:]))
+        return Pulse(period_ms / 1000, last_call_id, bool(flags & 1), advancing)
 
     def address_hello(self, hello: Message, address: Address) -> Message:
         """Return the hello message with the target's cluster and node filled in."""

@@ -73,9 +73,9 @@ Further messages are dropped, which the bus is allowed to do anyway.
 """
 
 FETCH_SECONDS = 2.0
-"""The timeout of the first snapshot fetch, which doubles after each failure.
+"""The silence that ends the first snapshot fetch. It doubles after each failure.
 
-A request lost in a partition is thus retried soon, and a large snapshot eventually gets enough time.
+A request lost in a partition is thus retried soon, and a leader eventually has time to read its file.
 """
 
 IDLE_SECONDS = 1.0
@@ -145,7 +145,7 @@ class RaftNode:
         clock: Clock,
         rng: random.Random,
         send: Callable[[NodeId, bytes], None],
-        fetch_snapshot: Callable[[NodeId, int], Awaitable[tuple[int, int, bytes]]],
+        fetch_snapshot: Callable[[NodeId, int, float], Awaitable[tuple[int, int, bytes]]],
         apply: Callable[[int, bytes], None],
         take_snapshot: Callable[[], bytes],
         install_snapshot: Callable[[int, bytes], None],
@@ -697,10 +697,9 @@ class RaftNode:
         """Fetch the leader's snapshot for later installation; only log a failure."""
         seconds = self._fetch_timeouts.next()
         try:
-            with trio.move_on_after(seconds):
-                _, _, content = await self._fetch_snapshot(leader, index)
-                self._fetched = decode_snapshot(content)
-                self._fetch_timeouts.reset()
+            _, _, content = await self._fetch_snapshot(leader, index, seconds)
+            self._fetched = decode_snapshot(content)
+            self._fetch_timeouts.reset()
         except BlockStoreError as error:
             log.info("raft_snapshot_fetch_failed node=%d leader=%d why=%s", self.me, leader, error)
         finally:

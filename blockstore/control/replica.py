@@ -53,6 +53,9 @@ from blockstore.errors import (
     UnknownFormat,
 )
 from blockstore.ids import NodeId, RequestId, SessionId
+from blockstore.runtime.deadlines import (
+    Attempt,
+)
 from blockstore.runtime.disk.bad_sectors import read_redundant_file
 from blockstore.runtime.interfaces import Address, Clock, DiskIo, Network
 
@@ -202,14 +205,16 @@ class Replica:
         self._wake(self._watches.on_snapshot(self.state.revision))
         self._on_changed()
 
-    async def _fetch_snapshot(self, node: NodeId, at_least: int) -> tuple[int, int, bytes]:
-        """Fetch a peer's Raft snapshot and return its index, term and data."""
+    async def _fetch_snapshot(
+        self, node: NodeId, at_least: int, seconds: float = config.OPERATION_SECONDS
+    ) -> tuple[int, int, bytes]:
+        """Fetch a peer's Raft snapshot and return its index, term and data. `seconds` limits silence."""
         address = self.address_of(node)
         if address is None:
             raise Unavailable(f"This node does not know the address of node {node}.")
-        deadline = self._clock.now() + config.OPERATION_SECONDS
+        attempt = Attempt(self._clock.now(), seconds=seconds, hold_seconds=config.OPERATION_SECONDS)
         message = FetchControlSnapshot(at_least)
-        response = await self._network.channel(address).call(message, (), deadline)
+        response = await self._network.channel(address).call(message, (), attempt)
         data = bytes(response.payload.view)
         response.payload.release()
         snapshot = check_response(message, response.message)
@@ -343,9 +348,9 @@ class Replica:
         address = self.address_of(leader)
         if address is None:
             raise NotLeader(0)
-        until = min(deadline, self._clock.now() + config.ATTEMPT_SECONDS)
+        attempt = Attempt(self._clock.now(), deadline)
         message = Transact(transaction.request, transaction.compares, transaction.puts, transaction.deletes)
-        response = await self._network.channel(address).call(message, (), until)
+        response = await self._network.channel(address).call(message, (), attempt)
         response.payload.release()
         return check_response(message, response.message).revision
 

@@ -19,6 +19,7 @@ from blockstore.runtime.interfaces import (
     BusPeer,
     Clock,
     DiskIo,
+    FindProgress,
     Handler,
     Listener,
     Message,
@@ -108,6 +109,8 @@ class NodeBackend(Protocol):
         """Also accept certificates signed by these authorities (PEM) from now on."""
         ...
 
-    def listen(self, handler: Handler, admission: AuthCallbacks) -> AbstractAsyncContextManager[Listener]:
+    def listen(
+        self, handler: Handler, admission: AuthCallbacks, find_progress: FindProgress
+    ) -> AbstractAsyncContextManager[Listener]:
         """Accept connections from peers and from this node itself."""
         ...

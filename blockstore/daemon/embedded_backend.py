@@ -26,12 +26,14 @@ from blockstore.runtime.disk.real_disk import open_real_disk
 from blockstore.runtime.http.messages import HttpHandler
 from blockstore.runtime.interfaces import (
     DiskIo,
+    FindProgress,
     Handler,
     Listener,
     Message,
     Network,
     OnBusMessage,
     Peer,
+    find_no_progress,
 )
 from blockstore.runtime.loop.idle_clock import IdleClock
 from blockstore.runtime.net.memory_bus import MemoryBusTransport
@@ -71,6 +73,7 @@ class EmbeddedBackend(BaseBackend):
         """Create the backend. `lock` is the lock of `control/`, if it is already held."""
         super().__init__(directory, node_file, memory_bytes)
         self._lock, self.is_read_only = lock, read_only
+        self._find_progress: FindProgress = find_no_progress
         self._handler: Handler | None = None
         self.has_clients = False
         """True if other processes were connected when `share` ended. They fail over to the next server."""
@@ -146,13 +149,15 @@ class EmbeddedBackend(BaseBackend):
         return ()
 
     @asynccontextmanager
-    async def listen(self, handler: Handler, admission: AuthCallbacks) -> AsyncGenerator[Listener]:
+    async def listen(
+        self, handler: Handler, admission: AuthCallbacks, find_progress: FindProgress
+    ) -> AsyncGenerator[Listener]:
         """Accept calls from this process.
 
         `share` admits other processes once the node has loaded its state.
         """
-        self._handler = handler
-        yield self._local_network.attach(self.address, handler, self._me)
+        self._handler, self._find_progress = handler, find_progress
+        yield self._local_network.attach(self.address, handler, self._me, find_progress)
 
     @asynccontextmanager
     async def share(self) -> AsyncGenerator[None]:
@@ -170,6 +175,7 @@ class EmbeddedBackend(BaseBackend):
             clock=self.clock,
             wire=FrameWire(),
             local_only=True,
+            find_progress=self._find_progress,
             pool=self.buffers,
         )
         try:

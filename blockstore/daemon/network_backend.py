@@ -13,7 +13,11 @@ import trio
 from blockstore.codec.credential import Bundle, read_bundle
 from blockstore.codec.frame import FrameWire
 from blockstore.codec.messages import Hello
-from blockstore.config import HTTP_CONNECTIONS_MAX, HTTP_HEADER_BYTES_MAX, HTTP_SECONDS_MAX
+from blockstore.config import (
+    HTTP_CONNECTIONS_MAX,
+    HTTP_HEADER_BYTES_MAX,
+    HTTP_SECONDS_MAX,
+)
 from blockstore.daemon.backends import AuthCallbacks, NodeBus
 from blockstore.daemon.base_backend import BaseBackend
 from blockstore.daemon.setup.addresses import advertised_service_address
@@ -30,7 +34,13 @@ from blockstore.runtime.disk.secret_file import read_secret_file
 from blockstore.runtime.gateway_sockets import format_host_port
 from blockstore.runtime.http.messages import HttpDisconnect, HttpHandler, HttpRequest, HttpResponse
 from blockstore.runtime.http.server import ServerLimits, serve_http
-from blockstore.runtime.interfaces import Handler, Listener, Network, OnBusMessage
+from blockstore.runtime.interfaces import (
+    FindProgress,
+    Handler,
+    Listener,
+    Network,
+    OnBusMessage,
+)
 from blockstore.runtime.loop.owned_nursery import OwnedNursery
 from blockstore.runtime.loop.stalls import StallMonitor
 from blockstore.runtime.machine.process_metrics import process_metrics
@@ -155,9 +165,11 @@ class DaemonBackend(BaseBackend):
         )
 
     @asynccontextmanager
-    async def listen(self, handler: Handler, admission: AuthCallbacks) -> AsyncGenerator[Listener]:
+    async def listen(
+        self, handler: Handler, admission: AuthCallbacks, find_progress: FindProgress
+    ) -> AsyncGenerator[Listener]:
         """Accept RPCs on the bound address and from within this process."""
-        self._local_network.attach(self.address, handler, self._me)
+        self._local_network.attach(self.address, handler, self._me, find_progress)
         bound = self._node_file.bound
         async with RealListener(
             replace(self.address, host=bound.host, port=bound.port),
@@ -167,6 +179,7 @@ class DaemonBackend(BaseBackend):
             wire=FrameWire(),
             ssl_context=self._tls(server_context),
             pool=self.buffers,
+            find_progress=find_progress,
         ) as listener:
             self._metric_sources.append(listener.metrics)
             yield listener

@@ -11,6 +11,7 @@ Stopping is cancellation: every acknowledged byte is already durable. A graceful
 from __future__ import annotations
 
 import logging
+import math
 import random
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -27,7 +28,9 @@ from blockstore.codec.files.superblock import NAME as SUPERBLOCK_NAME
 from blockstore.codec.files.superblock import decode_superblock
 from blockstore.codec.messages import (
     AddDisk,
+    AppendFragment,
     CheckDisk,
+    CompareFragments,
     Fence,
     FetchView,
     FetchVitals,
@@ -36,7 +39,10 @@ from blockstore.codec.messages import (
     Ok,
     Ping,
     ProbeNode,
+    ReadFragments,
+    RepairFragment,
     Vitals,
+    VolumeCall,
 )
 from blockstore.codec.wire.disk_messages import FetchDiskDependents, FetchNodeDependents, RemoveDisk
 from blockstore.control.capacities import DiskSpace
@@ -189,7 +195,7 @@ class StorageNode:
         self._generations = await self._read_generations(control_disk, start_flags, serves=serves)
         network = self.network = await enter(backend.open_network(self._admission))
         bus = await enter(backend.open_bus(self._on_bus, self._admission))
-        nodes = NodeTable(backend.host_id)
+        nodes = NodeTable(backend.host_id, self.node_file.node)
         self._create_control(control_disk, network, bus)
         self._create_data_services(network, nodes)
         await self._serve_metrics(stack)
@@ -338,7 +344,9 @@ class StorageNode:
         if not self.backend.is_read_only:
             for fragment_store in self.disks.values():
                 fragment_store.create_spares()
-        self._listener = await stack.enter_async_context(self.backend.listen(self._handle, self._admission))
+        self._listener = await stack.enter_async_context(
+            self.backend.listen(self._handle, self._admission, self._find_progress)
+        )
         self.control.on_credentials_changed = self._drop_revoked
 
     def _start_background_tasks(self, network: Network) -> None:
@@ -500,6 +508,14 @@ class StorageNode:
             self._report_dependents(call, call.message)
         else:
             call.fail(unsupported_request(type(call.message).__name__))
+
+    def _find_progress(self, message: object) -> float:
+        """Implement `FindProgress` for the requests whose work grows with bytes."""
+        if isinstance(message, AppendFragment | ReadFragments):
+            return self._server.find_progress(message)
+        if isinstance(message, RepairFragment | CompareFragments):
+            return self._repairer.find_progress(message)
+        return self.host.find_progress(message) if isinstance(message, VolumeCall) else -math.inf
 
     def _report_vitals(self, call: IncomingCall, message: FetchVitals) -> None:
         def respond(hung_disk: str) -> None:

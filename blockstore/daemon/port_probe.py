@@ -20,6 +20,9 @@ from blockstore.control.service import ControlPlane
 from blockstore.daemon.backends import NodeBackend
 from blockstore.errors import BlockStoreError, Busy, ConnectionLost, DeadlineExceeded
 from blockstore.ids import NodeId
+from blockstore.runtime.deadlines import (
+    Attempt,
+)
 from blockstore.runtime.disk_latency import stalled_seconds
 from blockstore.runtime.interfaces import Address, DiskIo, IncomingCall, Network
 from blockstore.runtime.roles import authorize_call
@@ -86,7 +89,7 @@ async def _probe(network: Network, backend: NodeBackend, address: Address, *, is
     message, payload = (ProbeNode(), (PADDING,)) if is_thorough else (Ping(), ())
     try:
         response = await network.channel(address).call(
-            message, payload, backend.clock.now() + TIMEOUT_SECONDS
+            message, payload, Attempt(backend.clock.now(), seconds=TIMEOUT_SECONDS)
         )
     except (Busy, ConnectionLost, DeadlineExceeded):
         return LARGE_PACKETS if is_thorough else BLOCKED_PORT

@@ -16,7 +16,7 @@ from blockstore.client.cluster import may_retry
 from blockstore.client.history import SnapshotSelector, choose_snapshot, fetch_snapshots
 from blockstore.client.reads.batch_read import FetchedVersion
 from blockstore.client.session import VolumeSession
-from blockstore.client.timeouts import TimeLimit, seconds
+from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import ListKeys, Placement, SnapshotRecord
 from blockstore.errors import (
     BlockStoreError,
@@ -38,6 +38,10 @@ from blockstore.models.block_cache import (
     segments_of,
 )
 from blockstore.models.bucket import is_missing_object
+from blockstore.runtime.deadlines import (
+    deadline_after,
+    timeout_until,
+)
 from blockstore.runtime.interfaces import Buffer
 from blockstore.runtime.result_buffer import BytesAssembler
 
@@ -190,11 +194,11 @@ class _RangeReader:
         session = self._session
         parts = list(block.split_into_spans(start, end))
         caller = session.cluster.caller
-        deadline = caller.now() + seconds(timeout)
+        deadline = deadline_after(caller.now(), timeout)
         backoff: Backoff | None = None
         while True:
             try:
-                return await self._try_read(parts, max(0.0, deadline - caller.now()))
+                return await self._try_read(parts, timeout_until(deadline, caller.now()))
             except BlockStoreError as error:
                 if not may_retry(error):
                     raise
@@ -204,7 +208,7 @@ class _RangeReader:
                 else:
                     backoff = backoff or session.cluster.new_backoff()
                     pause = backoff.next()
-                if caller.now() + pause >= deadline:
+                if caller.now() + pause >= float(deadline):
                     raise Unavailable(
                         f"Timed out reading {describe_device(session.name)}: {error}"
                     ) from error

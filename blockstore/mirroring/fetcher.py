@@ -15,10 +15,11 @@ from typing import Protocol
 from blockstore.client.session import VolumeSession
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.messages import Entry, Found
+from blockstore.config import StallSeconds
 from blockstore.errors import BlockStoreError, Corrupt, data_of
 from blockstore.mirroring.window import Window
 
-READ_SECONDS = 60.0
+READ_SECONDS = StallSeconds(60.0)
 """The timeout of one batch or piece, which covers a failover at the source."""
 
 SLOW_READ_SECONDS = 5.0

@@ -15,7 +15,7 @@ from typing import TypeVar
 import outcome
 import trio
 
-from blockstore.client.cluster import PEER_PATIENCE_SECONDS, ClusterSession
+from blockstore.client.cluster import ClusterSession
 from blockstore.client.credentials import check_server
 from blockstore.client.location import parse_seeds
 from blockstore.client.timeouts import TimeLimit, seconds
@@ -56,9 +56,7 @@ async def connect_peer(
     ) as network:
         rng = random.Random(random.SystemRandom().getrandbits(128))
         trust = TrustStore(context).add if context else None
-        peer = ClusterSession(
-            TrioCaller(network, clock), seeds, rng, trust=trust, patience_seconds=PEER_PATIENCE_SECONDS
-        )
+        peer = ClusterSession(TrioCaller(network, clock), seeds, rng, trust=trust)
         deadline = clock.now() + min(seconds(timeout), CONNECT_SECONDS)
         reply = await outcome.acapture(peer.retry, lambda: peer.fetch_view("", deadline), deadline)
         if isinstance(reply, outcome.Value):

@@ -15,9 +15,9 @@ from msgspec.structs import replace
 
 from blockstore.client.history import PAGE_CHANGES
 from blockstore.client.session import RewriteBudget, VolumeSession
-from blockstore.client.stream_sessions import KEEPALIVE_SECONDS
 from blockstore.client.volume_roles import write_mirrored
 from blockstore.codec.messages import ChangePage, KeyMutation, ListChanges, ListKeys
+from blockstore.config import KEEPALIVE_SECONDS, StallSeconds
 from blockstore.errors import BlockStoreError, StaleEpoch, Unavailable
 from blockstore.ids import KiB, MiB
 from blockstore.mirroring.cycle import CycleProgress, OnProgress
@@ -27,7 +27,7 @@ from blockstore.mirroring.versions_driver import check_new_versions, move_versio
 from blockstore.mirroring.window import Window
 from blockstore.runtime.loop.owned_nursery import OwnedNursery
 
-REQUEST_SECONDS = 60.0
+REQUEST_SECONDS = StallSeconds(60.0)
 """The timeout of one request, which covers a failover on either side."""
 
 PIECE_BYTES = 4 * MiB

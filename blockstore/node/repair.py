@@ -12,6 +12,7 @@ data. An interrupted repair resumes when it is requested again (`rebuild.py`).
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
@@ -19,6 +20,7 @@ from typing import TypeVar
 
 import trio
 
+from blockstore.bounded_cache import BoundedDict
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.erasure import erasure_code
 from blockstore.codec.messages import (
@@ -45,8 +47,12 @@ from blockstore.metrics import Metric, counter, gauge
 from blockstore.node.disk.fragment import Fragment
 from blockstore.node.disk.fragment_store import FragmentStore
 from blockstore.node.throttle import BackgroundThrottle
+from blockstore.runtime.deadlines import (
+    Attempt,
+    SoftDeadline,
+)
 from blockstore.runtime.handler_errors import fail_call
-from blockstore.runtime.interfaces import Address, Buffer, Caller, IncomingCall, RpcResponse
+from blockstore.runtime.interfaces import Address, Buffer, Caller, IncomingCall, RpcResponse, bulk_address
 from blockstore.runtime.roles import authorize_call
 
 log = logging.getLogger("blockstore.node")
@@ -57,7 +63,7 @@ REPAIRS_MAX = 4
 READ_BYTES = MiB
 """The size of one read from a source. A repair holds k of them in memory."""
 READ_SECONDS = 5.0
-"""The timeout for one read. It is generous because no client waits and a busy disk has not failed."""
+"""How long a read may make no progress. No client waits, and a busy disk has not failed."""
 RESUME_SECONDS = 30.0
 """How long the partial result of a failed repair is kept for a retry. Owners cannot see or delete it."""
 
@@ -80,6 +86,8 @@ class FragmentRepairer:
         self._scopes: dict[tuple[DiskId, ChunkId], trio.CancelScope] = {}
         self._failed: dict[tuple[DiskId, ChunkId], RepairFragment] = {}
         """The last request of each failed repair whose partial result waits for a retry."""
+        self._progress = BoundedDict[ChunkId, SoftDeadline](1_024)
+        """The progress of the reads for each chunk, as deadlines that never expire."""
         self._nursery: trio.Nursery | None = None
         self._throttle_lock = trio.Lock()
         """Serializes pieces of work while repairs are throttled."""
@@ -141,6 +149,11 @@ class FragmentRepairer:
             self._failed.pop(key, None)
             self._nursery.start_soon(self._serve, message)
         return True
+
+    def find_progress(self, message: RepairFragment | CompareFragments) -> float:
+        """Return when the work for a pending request last advanced."""
+        progress = self._progress.get(message.chunk)
+        return -math.inf if progress is None else progress.moved_at
 
     async def _serve(self, message: RepairFragment) -> None:
         """Run a repair and answer all calls that wait for it."""
@@ -288,10 +301,15 @@ class FragmentRepairer:
 
     def _read_request(
         self, address: Address, disk: DiskId, chunk: ChunkId, start: int, end: int
-    ) -> tuple[Address, ReadFragments, tuple[()], float]:
+    ) -> tuple[Address, ReadFragments, tuple[()], Attempt]:
         """Return the RPC arguments for a repair read of a fragment range."""
         ranges = (FragmentRange(disk, chunk, start, end - start),)
-        return address, ReadFragments(ranges, True), (), self._caller.now() + READ_SECONDS
+        now = self._caller.now()
+        if (progress := self._progress.get(chunk)) is None:
+            self._progress.keep(chunk, progress := SoftDeadline(now, math.inf))
+        if start:  # The bytes before it are done.
+            progress.restart(now)
+        return bulk_address(address), ReadFragments(ranges, True), (), Attempt(now, progress, READ_SECONDS)
 
     def _verify_response(self, response: RpcResponse, disk: DiskId, n_bytes: int) -> bytes:
         """Return the verified data of a read response and record the sender's strain."""
@@ -329,7 +347,7 @@ class FragmentRepairer:
                         n_in_flight += 1
                 if not n_in_flight:
                     break
-                completed = await flight.next(self._caller.now() + 2 * READ_SECONDS)
+                completed = await flight.next(math.inf)
                 assert completed is not None, "each has its deadline"
                 n_in_flight -= 1
                 (shard, disk), outcome = completed

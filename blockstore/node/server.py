@@ -12,6 +12,7 @@ raise a fence or modify a journal.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
@@ -39,15 +40,19 @@ from blockstore.codec.messages import (
     ReadFragments,
     SealFragment,
 )
+from blockstore.control.health.impairments import STALLED_SECONDS
 from blockstore.errors import (
     BlockStoreError,
+    Busy,
     DiskFailed,
     InvalidRequest,
     NotFound,
     PermissionDenied,
     StaleEpoch,
+    Unavailable,
 )
 from blockstore.ids import DiskId, KiB, VolumeId
+from blockstore.node.append_queue import LARGE_BYTES_MIN, AppendQueue
 from blockstore.node.disk.fragment_reads import TakeBuffer, fresh_buffer
 from blockstore.node.disk.fragment_store import FragmentStore
 from blockstore.node.throttle import BackgroundThrottle
@@ -83,6 +88,14 @@ def highest_epochs(disks: Iterable[FragmentStore]) -> dict[VolumeId, int]:
     return highest
 
 
+def _find_stall(disk: FragmentStore) -> Unavailable | None:
+    """Return the error for appends to a disk that completes no writes, or None."""
+    seconds = disk.write_stall_seconds
+    if seconds < STALLED_SECONDS:
+        return None
+    return Unavailable(f"disk {disk.disk_id} has completed no write for {seconds:.0f} s")
+
+
 class FragmentServer:
     def __init__(
         self,
@@ -108,6 +121,7 @@ class FragmentServer:
         self._grant_key = grant_key
         self._needed_volumes = needed_volumes
         self._pool = BufferPool() if pool is None else pool
+        self._queues: dict[DiskId, tuple[FragmentStore, AppendQueue]] = {}
         self._handlers: dict[type[Any], Callable[[IncomingCall, Any], None]] = {
             AppendFragment: self._append,
             ReadFragments: self._read,
@@ -160,7 +174,36 @@ class FragmentServer:
             call.fail(PermissionDenied(f"{peer_name} is not authorized to write to {target}."))
             return
 
-        began = self._clock.now()
+        store, queue = self._queues.get(message.disk, (None, None))
+        if store is not disk or queue is None:  # The I/O of a disk that was detached may never end.
+            queue = AppendQueue(self._clock.now)
+            self._queues[message.disk] = disk, queue
+        if len(payload) < LARGE_BYTES_MIN and message.chunk not in queue.chunks:
+            self._start_append(disk, call)
+        elif queue.is_full:
+            payload.release()
+            call.fail(Busy(f"the write queue of disk {message.disk} is full"))
+        elif queue.chunks and (error := _find_stall(disk)):
+            payload.release()
+            call.fail(error)
+        else:
+            queue.submit(message.chunk, len(payload), partial(self._start_queued, disk, call))
+
+    def _start_queued(self, disk: FragmentStore, call: IncomingCall, on_ended: Callable[[], None]) -> None:
+        """Start an append that may have waited, unless its disk was detached meanwhile."""
+        if self.disks.get(disk.disk_id) is disk:
+            self._start_append(disk, call, on_ended)
+        else:
+            call.payload.release()
+            call.fail(self._no_disk(disk.disk_id))
+            on_ended()
+
+    def _start_append(
+        self, disk: FragmentStore, call: IncomingCall, on_ended: Callable[[], None] | None = None
+    ) -> None:
+        """Pass an append to its disk, and answer the call when the append has ended."""
+        message: AppendFragment = call.message
+        payload, began = call.payload, self._clock.now()
 
         def done(outcome: int | BlockStoreError) -> None:
             """Release the payload, record the latency and answer the call."""
@@ -171,12 +214,28 @@ class FragmentServer:
                 call.respond(FragmentAppended(outcome))
             else:
                 call.fail(outcome)
+            if on_ended is not None:
+                on_ended()
 
         spec = message.create
         vital = spec is not None and spec.capacity <= config.RESERVE_CHUNK_BYTES and call.peer.role == "node"
         disk.append(
             message.chunk, message.epoch, message.offset, payload.view, message.crc, spec, done, vital
         )
+
+    def find_progress(self, message: AppendFragment | ReadFragments) -> float:
+        """Return when the disks of a pending request last advanced. Raise for an append to a stalled disk."""
+        if isinstance(message, ReadFragments):
+            disks = filter(None, map(self.disks.get, {part.disk for part in message.ranges}))
+            idle = min((disk.idle_seconds(of_reads=True) for disk in disks), default=math.inf)
+        elif (disk := self.disks.get(message.disk)) is None:
+            raise self._no_disk(message.disk)
+        elif error := _find_stall(disk):
+            raise error
+        else:
+            idle = disk.idle_seconds(of_reads=False)
+        # The disk has its own clock, so an old time would not convert to the same number twice.
+        return self._clock.now() - idle if idle < 2 * config.STALL_CHECK_SECONDS else -math.inf
 
     def _is_granted(self, peer: Peer, message: AppendFragment) -> bool:
         """Return True if the append is in the chunk's own epoch and has the peer's valid grant."""

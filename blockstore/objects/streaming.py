@@ -17,10 +17,10 @@ from msgspec.structs import replace
 from blockstore import config
 from blockstore.client.segment_writer import ExtentCollector, check_known_size, check_size_limit
 from blockstore.client.session import RewriteBudget, VolumeSession
-from blockstore.client.stream_sessions import KEEPALIVE_SECONDS
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.messages import ANY, SUSPENDED, Entry, JoinKeys, KeyWrite, Put, WriteMany, WriteResponse
+from blockstore.config import KEEPALIVE_SECONDS
 from blockstore.errors import BlockStoreError, InvalidRequest, StaleEpoch, Unavailable
 from blockstore.runtime.interfaces import Buffer
 from blockstore.runtime.loop.async_compat import background_tasks

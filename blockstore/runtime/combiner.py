@@ -3,7 +3,7 @@
 The first task opens a batch, yields once so that others can join, and sends the request for all of them.
 
 - A batch is closed before its request is sent, so every read in it began before the request did.
-- The request is a single attempt that ends no later than any member's own attempt would.
+- The request is a single attempt that ends no later than any member's fixed deadline.
 - A member without a result gets None and reads by itself. The sender's error or cancellation therefore never
   reaches another member.
 """
@@ -15,6 +15,10 @@ from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import Generic, TypeVar
 
 from blockstore.ids import KiB
+from blockstore.runtime.deadlines import (
+    Deadline,
+    SoftDeadline,
+)
 from blockstore.runtime.interfaces import Caller, Notifier
 
 COMBINED_BYTES_MAX = 32 * KiB
@@ -35,8 +39,8 @@ class _Batch(Generic[ReadT, ResultT]):
 
     __slots__ = ("reads", "results", "until", "waiters")
 
-    def __init__(self, read: ReadT, until: float) -> None:
-        self.reads, self.until = [read], until
+    def __init__(self, read: ReadT, deadline: Deadline) -> None:
+        self.reads, self.until = [read], math.inf if isinstance(deadline, SoftDeadline) else deadline
         self.results: Sequence[ResultT | None] = ()
         self.waiters: list[Notifier] = []
 
@@ -52,24 +56,28 @@ class ReadCombiner(Generic[GroupT, ReadT, ResultT]):
         self,
         group: GroupT,
         read: ReadT,
-        until: float,
-        send: Callable[[GroupT, Sequence[ReadT], float], Awaitable[Sequence[ResultT | None]]],
+        deadline: Deadline,
+        send: Callable[[GroupT, Sequence[ReadT], Deadline], Awaitable[Sequence[ResultT | None]]],
     ) -> ResultT | None:
         """Attempt `read` together with others, and return its result or None.
 
         Args:
-            until: The time at which the attempt must end.
-            send: Makes one attempt that ends by the given time. It returns one result per read, or no results
-                if the request failed.
+            deadline: The deadline of the read's operation.
+            send: Makes one attempt that ends by the given deadline. It returns one result per read, or no
+                results if the request failed.
         """
         batch = self._open.get(group)
-        if batch is not None and until >= batch.until and len(batch.reads) < BATCH_READS_MAX:
+        if (
+            batch is not None
+            and len(batch.reads) < BATCH_READS_MAX
+            and (isinstance(deadline, SoftDeadline) or deadline >= batch.until)
+        ):
             index, waiter = len(batch.reads), self._caller.new_notifier()
             batch.reads.append(read)
             batch.waiters.append(waiter)
             await waiter.wait(math.inf)  # The sender's deadline bounds the wait, and a timer is costly.
             return batch.results[index] if batch.results else None
-        batch = _Batch(read, until)
+        batch = _Batch(read, deadline)
         try:
             try:
                 self._open[group] = batch
@@ -77,7 +85,7 @@ class ReadCombiner(Generic[GroupT, ReadT, ResultT]):
             finally:
                 if self._open.get(group) is batch:
                     del self._open[group]
-            batch.results = await send(group, batch.reads, until)
+            batch.results = await send(group, batch.reads, deadline)
         finally:
             for waiter in batch.waiters:
                 waiter.notify()

@@ -17,6 +17,9 @@ SAMPLES_MAX = 1_024
 FAST_SECONDS = 0.05
 """An operation faster than this is always considered fast, so its size is not computed."""
 
+HUNG_SECONDS = 30.0
+"""An operation that takes this long does not wait for the others."""
+
 BYTES_PER_SECOND = 16 * 1024 * 1024
 """Transfer time at this rate is subtracted from a sample, because large writes are inherently slow."""
 
@@ -62,6 +65,13 @@ class LatencySamples:
         """Discard all samples and in-flight operations."""
         self._in_flight.clear()
         self._completed.clear()
+
+
+def idle_seconds(*kinds: LatencySamples) -> float:
+    """Return the time since an operation of these kinds ended, or infinity if another one hangs."""
+    ages = [kind.ages() for kind in kinds]
+    hangs = max(oldest for oldest, _ in ages) > HUNG_SECONDS
+    return float("inf") if hangs else min(since_last for _, since_last in ages)
 
 
 def stalled_seconds(*kinds: LatencySamples) -> float:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import logging
-from typing import Final
+from typing import Final, Protocol
 
 from blockstore.errors import BlockStoreError
-from blockstore.runtime.interfaces import Handler, IncomingCall
+from blockstore.runtime.interfaces import FindProgress, Handler, IncomingCall
 
 log: Final = logging.getLogger("blockstore.lanes")
 
@@ -28,3 +28,19 @@ def fail_call(call: IncomingCall, error: Exception) -> None:
         log.error("peer %s: handling %s failed", call.peer, type(call.message).__name__, exc_info=error)
         error = BlockStoreError("Internal error. See the log of the node that handled the request.")
     call.fail(error)
+
+
+class HeldCall(IncomingCall, Protocol):
+    """A pending request, as its server tracks it."""
+
+    moved_at: float  # its arrival, or the last progress that was reported
+
+
+def has_advanced(call: HeldCall, find_progress: FindProgress) -> bool:
+    """Return True if the work for the call has advanced since the last check. An error fails the call."""
+    before = call.moved_at
+    try:
+        call.moved_at = max(before, find_progress(call.message))
+    except Exception as error:
+        fail_call(call, error)
+    return call.moved_at > before

@@ -11,11 +11,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
+from functools import lru_cache
 from typing import Any, Final, Literal, NamedTuple, Protocol, TypeVar
 
 from blockstore.errors import BlockStoreError, InvalidRequest
 from blockstore.ids import NodeId
+from blockstore.runtime.deadlines import CallDeadline
 from blockstore.runtime.disk_latency import LatencySamples
 from blockstore.runtime.pickle_defaults import fill_missing_pickle_fields
 
@@ -83,6 +85,21 @@ class Address:
     def meant(self) -> str:
         """A description of the expected node, or "" if any node is acceptable."""
         return describe_node(self.cluster, self.node)
+
+
+class BulkAddress(Address):
+    """An address that differs from the ordinary one only in its type, and so gets its own connection.
+
+    Large transfers use it, so that lookups, leases and journal appends do not wait behind them.
+    """
+
+    __slots__ = ()
+
+
+@lru_cache(maxsize=1_024)
+def bulk_address(address: Address) -> Address:
+    """Return the address under which a node is reached for large transfers."""
+    return BulkAddress(*astuple(address))
 
 
 def host_port(host: str, port: int) -> str:
@@ -189,6 +206,15 @@ Handler = Callable[[IncomingCall], None]
 A BlockStoreError becomes the response; other exceptions become internal errors.
 """
 
+FindProgress = Callable[[Message], float]
+"""Returns when the work for a pending request last advanced, or `-inf`. A BlockStoreError fails the call."""
+
+
+def find_no_progress(message: Message) -> float:
+    """Implement `FindProgress` for a server that reports none."""
+    return float("-inf")
+
+
 OnResponse = Callable[[RpcResponse | BlockStoreError], None]
 
 
@@ -196,18 +222,18 @@ class RpcChannel(Protocol):
     """An RPC channel to one peer that connects on first use and reconnects after a failure."""
 
     def post(
-        self, message: Message, payload: Sequence[Buffer], deadline: float, on_answer: OnResponse
+        self, message: Message, payload: Sequence[Buffer], deadline: CallDeadline, on_answer: OnResponse
     ) -> None:
         """Send a request without waiting. This needs no task or cancel scope.
 
         `on_answer` is called exactly once, with the response, the peer's error, `ConnectionLost`,
-        `DeadlineExceeded` (the monotonic `deadline` passed) or `Busy` (the queue is full). Requests on one
+        `DeadlineExceeded` (see `deadlines.py`) or `Busy` (the queue is full). Requests on one
         channel arrive in order. The buffers must not change until an `RpcResponse` arrives; after an error
         they may still be in transit.
         """
         ...
 
-    async def call(self, message: Message, payload: Sequence[Buffer], deadline: float) -> RpcResponse:
+    async def call(self, message: Message, payload: Sequence[Buffer], deadline: CallDeadline) -> RpcResponse:
         """Send a request and return its response or raise its error. Cancelling does not withdraw it."""
         ...
 
@@ -254,6 +280,18 @@ class FramePrefix(NamedTuple):
     header_crc: int
 
 
+class Pulse(NamedTuple):
+    """A server's periodic report on a connection with unfinished requests.
+
+    TCP acknowledgments cannot replace it, because the kernel of a frozen process still sends them.
+    """
+
+    seconds: float  # the period that the report covers
+    last_call_id: int  # of the last complete request
+    is_moving: bool  # whether the connection's queues advanced
+    advancing: Sequence[int] = ()  # the pending calls whose work advanced
+
+
 class FrameCodec(Protocol):
     """The interface of `codec/frame.py`.
 
@@ -273,6 +311,14 @@ class FrameCodec(Protocol):
 
     def decode(self, prefix: FramePrefix, header: Buffer) -> Message:
         """Decode a header. Raise ProtocolViolation if it is corrupt, unknown or wrong for the frame kind."""
+        ...
+
+    def encode_pulse(self, pulse: Pulse) -> bytes:
+        """Encode a complete frame: a response with call ID 0 and a payload, which older clients ignore."""
+        ...
+
+    def decode_pulse(self, payload: Buffer) -> Pulse:
+        """Decode the payload of such a frame. Raise ProtocolViolation if it is corrupt."""
         ...
 
     def address_hello(self, hello: Message, address: Address) -> Message:
@@ -307,7 +353,12 @@ class CallGroup(Protocol):
     """A group of concurrent calls whose results are consumed in order of completion."""
 
     def start(
-        self, tag: object, address: Address, message: Message, payload: Sequence[Buffer], deadline: float
+        self,
+        tag: object,
+        address: Address,
+        message: Message,
+        payload: Sequence[Buffer],
+        deadline: CallDeadline,
     ) -> None: ...
 
     async def next(self, until: float) -> tuple[Any, RpcResponse | BlockStoreError] | None:
@@ -342,7 +393,7 @@ class Caller(Protocol):
     def now(self) -> float: ...
 
     async def call(
-        self, address: Address, message: Message, payload: Sequence[Buffer], deadline: float
+        self, address: Address, message: Message, payload: Sequence[Buffer], deadline: CallDeadline
     ) -> RpcResponse: ...
 
     def call_group(self) -> CallGroup: ...

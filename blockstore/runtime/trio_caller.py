@@ -13,6 +13,7 @@ import outcome
 import trio
 
 from blockstore.errors import BlockStoreError
+from blockstore.runtime.deadlines import Attempt, CallDeadline
 from blockstore.runtime.interfaces import Address, Buffer, Clock, Message, Network, RpcResponse
 
 
@@ -27,7 +28,7 @@ class TrioCaller:
         return self.clock.now()
 
     async def call(
-        self, address: Address, message: Message, payload: Sequence[Buffer], deadline: float
+        self, address: Address, message: Message, payload: Sequence[Buffer], deadline: CallDeadline
     ) -> RpcResponse:
         """Send a request to `address` and wait for its response."""
         return await self.network.channel(address).call(message, payload, deadline)
@@ -87,11 +88,18 @@ class TrioCallGroup:
 
     @trio.lowlevel.enable_ki_protection
     def start(
-        self, tag: object, address: Address, message: Message, payload: Sequence[Buffer], deadline: float
+        self,
+        tag: object,
+        address: Address,
+        message: Message,
+        payload: Sequence[Buffer],
+        deadline: CallDeadline,
     ) -> None:
         """Post a request whose outcome `next` will return with `tag`."""
         self._n_in_flight += 1
-        if deadline > self._last_deadline:
+        if isinstance(deadline, Attempt):
+            self._last_deadline = math.inf
+        elif deadline > self._last_deadline:
             self._last_deadline = deadline
         on_answer = partial(self._on_response, self._generation, tag)
         self._network.channel(address).post(message, payload, deadline, on_answer)

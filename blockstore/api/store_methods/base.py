@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from blockstore.client.cluster import ClusterSession
 from blockstore.client.session import VolumeSession
-from blockstore.client.timeouts import TimeLimit, seconds
+from blockstore.client.timeouts import TimeLimit
 from blockstore.client.value_source import Offload
 from blockstore.client.volume_sessions import VolumeSessions
 from blockstore.codec.messages import VolumeView
@@ -20,6 +20,9 @@ from blockstore.errors import (
 )
 from blockstore.hidden_names import HidesNames
 from blockstore.ids import BY_NAME, VolumeId
+from blockstore.runtime.deadlines import (
+    deadline_after,
+)
 
 if TYPE_CHECKING:
     from blockstore.volume.serving.hosting_driver import VolumeHost
@@ -83,4 +86,4 @@ class StoreBase(HidesNames):
         """Validate a request, send it to the control plane, and return the response."""
         check_fields(message)
         cluster = self._cluster
-        return await cluster.control(message, cluster.caller.now() + seconds(timeout), wait)
+        return await cluster.control(message, deadline_after(cluster.caller.now(), timeout), wait)

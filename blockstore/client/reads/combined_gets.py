@@ -6,6 +6,7 @@ its own lookup, which has the retries and reports the errors.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -20,9 +21,15 @@ from blockstore.client.reads.location_cache import CachedLocation, KeyDependenci
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.messages import Entry, Found, Lookup, LookupMany, LookupManyResponse, clip
+from blockstore.config import BULK_BYTES_MIN
 from blockstore.errors import BlockStoreError, no_object
 from blockstore.ids import BY_NAME, VolumeId
 from blockstore.runtime.combiner import COMBINED_BYTES_MAX, CONCURRENT_READS_MIN, ReadCombiner
+from blockstore.runtime.deadlines import (
+    Attempt,
+    Deadline,
+    deadline_after,
+)
 
 CONCURRENT_GETS_MAX = 256
 """Further gets make their own lookups, so that the session's limit on calls in flight applies to them."""
@@ -42,9 +49,7 @@ class SpeculativeReadSession(OwnerSession):
         self, cluster: ClusterSession, name: str, kind: str = "bucket", volume: VolumeId = BY_NAME
     ) -> None:
         super().__init__(cluster, name, kind, volume)
-        self._reader = ChunkReader(
-            cluster.caller, cluster.nodes, cluster.rng, cluster.near, cluster.patience_seconds
-        )
+        self._reader = ChunkReader(cluster.caller, cluster.nodes, cluster.rng, cluster.near)
         self._locations = LocationCache()
 
     def end(self) -> None:
@@ -83,7 +88,7 @@ class SpeculativeReadSession(OwnerSession):
         requested_at = caller.now()
         first, last = clip(start, end, location.entry.size)
         read = self._reader.plan_one(
-            (location.entry.extents, location.placements, first, last), requested_at + seconds(timeout)
+            (location.entry.extents, location.placements, first, last), deadline_after(requested_at, timeout)
         )
         owner = self._owner
         if read is None or owner is None:
@@ -99,13 +104,20 @@ class SpeculativeReadSession(OwnerSession):
         data: bytes | None = None
         flight = caller.call_group()
         number = self._begin()
-        self._reader.begin(read)
+        is_small = read.range.length < BULK_BYTES_MIN
+        if is_small:
+            self._reader.begin(read)
         try:
-            flight.start("node", read.address, read.message, (), read.until)
+            if is_small:
+                attempt = self._reader.new_attempt(read.range.length, read.sent, read.deadline)
+                flight.start("node", read.address, read.message, (), attempt)
             message = self._message(number, _build_validation_lookup(key, through))
-            flight.start("owner", owner, message, (), read.until)
+            attempt = self._reader.new_attempt(read.range.length, read.sent, read.deadline)
+            flight.start("owner", owner, message, (), attempt)
+            if not is_small and (data := await self._reader.read_one(read)) is None:
+                return None
             while lookup is None or data is None:
-                completed = await flight.next(read.until)
+                completed = await flight.next(math.inf)
                 if completed is None:
                     return None
                 responder, outcome = completed
@@ -120,7 +132,8 @@ class SpeculativeReadSession(OwnerSession):
                     lookup = outcome.message
         finally:
             flight.abandon()
-            self._reader.end(read)
+            if is_small:
+                self._reader.end(read)
             del self._pending[number]
         if not isinstance(lookup, Found | LookupManyResponse) or _sequences(lookup) != [
             *(sequence for _, sequence in through),
@@ -198,15 +211,14 @@ class CombiningSession(SpeculativeReadSession):
         )
 
     async def _look_up_combined(
-        self, key: bytes, at: int, start: int, end: int
+        self, key: bytes, at: int, start: int, end: int, deadline: Deadline
     ) -> tuple[Found, bytes | None] | None:
         """Look up a version like `fetch_inline`, but without metadata. Return None if the attempt fails.
 
         Raises:
             NotFound: The key does not exist.
         """
-        until = self._caller.now() + FIRST_ATTEMPT_SECONDS
-        result = await self._combiner.submit(at, _Get(key, (start, end)), until, self._send_lookups)
+        result = await self._combiner.submit(at, _Get(key, (start, end)), deadline, self._send_lookups)
         if result is None:
             return None
         response, entry, data = result
@@ -223,7 +235,7 @@ class CombiningSession(SpeculativeReadSession):
         }
         return Found(msgspec.structs.replace(entry, key=key), placements, response.changed), None
 
-    async def _send_lookups(self, at: int, gets: Sequence[_Get], until: float) -> list[_Result | None]:
+    async def _send_lookups(self, at: int, gets: Sequence[_Get], deadline: Deadline) -> list[_Result | None]:
         """Make one attempt at the lookups of several gets."""
         owner, requested_at = self._owner, self._caller.now()
         if owner is None or len(gets) == 1:
@@ -234,7 +246,8 @@ class CombiningSession(SpeculativeReadSession):
         op = LookupMany(keys, at, ranges, True, want_lease, reads_segments=True)
         number = self._begin()
         try:
-            response = await self._caller.call(owner, self._message(number, op), (), until)
+            attempt = Attempt(requested_at, deadline, FIRST_ATTEMPT_SECONDS, FIRST_ATTEMPT_SECONDS)
+            response = await self._caller.call(owner, self._message(number, op), (), attempt)
             try:
                 lookup = unpack_lookup(op, response)
                 results = _split_response(op, lookup, response.payload.view)

@@ -14,6 +14,9 @@ from blockstore.codec.messages import ChunkReport, ExplainChunks, Placement
 from blockstore.config import ATTEMPT_SECONDS
 from blockstore.errors import BlockStoreError, Corrupt, QuorumLost, data_of
 from blockstore.ids import ChunkId
+from blockstore.runtime.deadlines import (
+    Deadline,
+)
 
 CHECK_SECONDS = 1.0
 """The time for which a read must keep failing before the owner is asked, and between further questions."""
@@ -43,14 +46,14 @@ def is_lost(report: ChunkReport, k: int, nodes: NodeTable, now: float) -> bool:
 class LossCheck:
     """The check for lost chunks during the retries of one read."""
 
-    def __init__(self, session: OwnerSession, key: bytes, deadline: float) -> None:
+    def __init__(self, session: OwnerSession, key: bytes, deadline: Deadline) -> None:
         self._session, self._key, self._deadline = session, key, deadline
         self._due = session.cluster.caller.now() + CHECK_SECONDS
 
     async def on_failure(self, error: BlockStoreError, placements: Mapping[ChunkId, Placement]) -> None:
         """Raise `Corrupt` if the owner confirms that the chunk that `error` names is lost."""
         nodes, now = self._session.cluster.nodes, self._session.cluster.caller.now()
-        if not isinstance(error, QuorumLost) or not self._due <= now < self._deadline:
+        if not isinstance(error, QuorumLost) or not self._due <= now < float(self._deadline):
             return
         chunk = error.chunk
         if not isinstance(chunk, ChunkId) or chunk not in placements:
@@ -60,7 +63,7 @@ class LossCheck:
         if len(members) >= k and not all(nodes.is_healthy(disk, now) for disk in members):
             return  # An outage explains the failure.
         self._due = now + CHECK_SECONDS
-        reports = await self._fetch_reports(chunk, min(ATTEMPT_SECONDS, self._deadline - now))
+        reports = await self._fetch_reports(chunk, min(ATTEMPT_SECONDS, float(self._deadline) - now))
         if any(is_lost(report, k, nodes, now) for report in reports):
             loss = Corrupt(data_of(self._key), f"too few fragments of chunk {chunk} are left, so it is lost")
             loss.next_step = LOST_ADVICE

@@ -17,6 +17,9 @@ from blockstore.codec.messages import Extent, Found, LookupMany, Placement
 from blockstore.codec.segments import is_segmented, segment_key
 from blockstore.errors import Corrupt, Unavailable
 from blockstore.ids import ChunkId
+from blockstore.runtime.deadlines import (
+    Deadline,
+)
 
 SEGMENTS_CACHED_MAX = 32
 """Segments that a session caches. Each takes about 300 KB and covers 4 GiB."""
@@ -29,7 +32,7 @@ class SegmentReader:
         self._session = session
         self._cached = BoundedDict[Extent, Found](SEGMENTS_CACHED_MAX)
 
-    async def locate(self, read: ValueRange, deadline: float) -> ValueRange:
+    async def locate(self, read: ValueRange, deadline: Deadline) -> ValueRange:
         """Return an equivalent read whose extents are locations.
 
         Raises:
@@ -43,7 +46,7 @@ class SegmentReader:
         n_skipped = await self._collect(extents, {}, start, end, located, placements, deadline)
         return located, placements, n_skipped, n_skipped + end - start
 
-    async def fetch_chunks(self, extents: Sequence[Extent], deadline: float) -> dict[ChunkId, None]:
+    async def fetch_chunks(self, extents: Sequence[Extent], deadline: Deadline) -> dict[ChunkId, None]:
         """Return the chunks that store a value, in order of their first use."""
         if not is_segmented(extents):
             return dict.fromkeys(extent.chunk for extent in extents)
@@ -65,7 +68,7 @@ class SegmentReader:
         end: int,
         located: list[Extent],
         placements: dict[ChunkId, Placement],
-        deadline: float,
+        deadline: Deadline,
     ) -> int:
         """Append the locations of bytes [start, end), and return the offset of `start` in the first one."""
         offsets: list[int] = []
@@ -81,7 +84,7 @@ class SegmentReader:
                 offsets.append(first)
         return offsets[0] if offsets else 0
 
-    async def _fetch(self, reference: Extent, deadline: float) -> Found:
+    async def _fetch(self, reference: Extent, deadline: Deadline) -> Found:
         """Return the referenced segment with its placements."""
         segment = self._cached.get(reference)
         if segment is None:

@@ -19,10 +19,11 @@ from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.files.run_file import StoredVersion
 from blockstore.codec.messages import Entry, Found, KeyPage, ListKeys, clip
 from blockstore.codec.segments import is_segmented
+from blockstore.config import StallSeconds
 from blockstore.errors import BlockStoreError, Corrupt, NotFound, UnknownFormat, no_object
 
-REFETCH_PAGE_SECONDS = 2.0
-"""The most that one request of a refetch delays a read, if the reader has no background task."""
+REFETCH_PAGE_SECONDS = StallSeconds(2.0)
+"""How long a stalled refetch delays a read, if the reader has no background task."""
 
 
 class VersionSource(Protocol):

@@ -27,7 +27,9 @@ from blockstore.codec.feature_level import LEVEL_WITH_DISK_REMOVAL
 from blockstore.codec.files.control_record import DiskRecord, Transaction
 from blockstore.codec.wire.disk_messages import DiskDependents, DiskRemoval, FetchDiskDependents, RemoveDisk
 from blockstore.codec.wire.general_messages import check_response
-from blockstore.config import ATTEMPT_SECONDS, OPERATION_SECONDS
+from blockstore.config import (
+    OPERATION_SECONDS,
+)
 from blockstore.control.health.disk_loss import DiskLoss, assess_disk_loss, check_no_loss, describe_volumes
 from blockstore.control.transactions.disk_removal import (
     check_drain_fits,
@@ -45,6 +47,9 @@ from blockstore.errors import BlockStoreError, Busy, InvalidRequest, NotFound, T
 from blockstore.ids import DiskId, NodeId, VolumeId
 from blockstore.node.disk.fragment import Fragment
 from blockstore.node.disk.fragment_store import FragmentStore
+from blockstore.runtime.deadlines import (
+    Attempt,
+)
 from blockstore.runtime.interfaces import IncomingCall
 from blockstore.runtime.loop.slices import for_each_slice, run_sliced
 
@@ -220,7 +225,7 @@ class RemoveDiskService:
                 return
             try:
                 channel = self._node.network.channel(address)
-                response = await channel.call(message, (), self._clock.now() + ATTEMPT_SECONDS)
+                response = await channel.call(message, (), Attempt(self._clock.now()))
                 response.payload.release()
                 answers[node] = check_response(message, response.message)
             except BlockStoreError as error:

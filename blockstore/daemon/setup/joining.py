@@ -42,6 +42,9 @@ from blockstore.errors import (
     Unavailable,
 )
 from blockstore.ids import NodeId
+from blockstore.runtime.deadlines import (
+    Attempt,
+)
 from blockstore.runtime.interfaces import Address, Network, RpcChannel
 from blockstore.runtime.loop.real_clock import RealClock
 from blockstore.runtime.net.reachability import TOKEN_BYTES, serve_token
@@ -92,7 +95,7 @@ async def join(
                         await _check_supports_classes(connection, clock)
                     if isinstance(request, ReplaceNodes):
                         connection = await _connect_to_leader(network, connection, clock)
-                    response = await connection.call(request, (), clock.now() + CALL_SECONDS)
+                    response = await connection.call(request, (), Attempt(clock.now(), seconds=CALL_SECONDS))
                 except BlockStoreError as error:
                     if code_of(error) is ErrorCode.CREDENTIALS_REQUIRED:
                         refused = PermissionDenied(describe(error))

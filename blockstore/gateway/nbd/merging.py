@@ -10,13 +10,14 @@ from typing import Final
 import trio
 
 from blockstore.client.session import VolumeSession
+from blockstore.config import StallSeconds
 from blockstore.devices.fencing import DeviceWriterState
 from blockstore.devices.merging import MergeOutcome, SpanMerger
 from blockstore.errors import BlockStoreError, NotFound, PermissionDenied, TakenOver
 from blockstore.models.device_claim import released_token
 from blockstore.models.span_merge import MergeQueue
 
-REQUEST_SECONDS: Final = 10.0
+REQUEST_SECONDS: Final = StallSeconds(10.0)
 """The timeout of each request of a merge. Writes to the span may be waiting for it."""
 
 StartTask = Callable[[Callable[[], Awaitable[None]]], None]

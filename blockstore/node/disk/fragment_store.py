@@ -51,6 +51,7 @@ from blockstore.node.disk.reserved_slots import RESERVED_ALLOCATION, RESERVED_SL
 from blockstore.node.disk.set_aside import SetAsideFiles
 from blockstore.node.disk.slots_driver import FOLDER, SlotFiles, file_name, slot_number
 from blockstore.node.disk.stats import AppendLoad, DiskStats
+from blockstore.runtime.disk_latency import idle_seconds, stalled_seconds
 from blockstore.runtime.interfaces import DiskFile, DiskIo, FileWrite
 
 OnEvent = Callable[[str, str], None]
@@ -365,6 +366,18 @@ class FragmentStore:
         if pending.writes:
             self._write(fragment, pending, file)
             self.allocator.preallocate(fragment, len(data))
+
+    @property
+    def write_stall_seconds(self) -> float:
+        """How long changes have been in flight while none has ended."""
+        return stalled_seconds(self._disk.sync_times, self._disk.metadata_times)
+
+    def idle_seconds(self, *, of_reads: bool) -> float:
+        """Return the time since the disk's queue of reads or of changes last advanced."""
+        disk = self._disk
+        return (
+            idle_seconds(disk.read_times) if of_reads else idle_seconds(disk.sync_times, disk.metadata_times)
+        )
 
     def _retry_callbacks(
         self, append: QueuedAppend

@@ -25,6 +25,7 @@ from typing import Any, Final, Self, TypeVar
 from blockstore.config import DEADLINE_SWEEP_SECONDS
 from blockstore.errors import BlockStoreError, ConnectionLost
 from blockstore.ids import MiB
+from blockstore.runtime.deadlines import CallDeadline
 from blockstore.runtime.interfaces import (
     Address,
     Buffer,
@@ -116,13 +117,13 @@ class BlockingCaller(BlockingWaits):
         return time.monotonic()
 
     async def call(
-        self, address: Address, message: Message, payload: Sequence[Buffer], deadline: float
+        self, address: Address, message: Message, payload: Sequence[Buffer], deadline: CallDeadline
     ) -> RpcResponse:
         """Send a request and poll in this thread until its response or error arrives."""
         outcomes: list[Outcome] = []
         self.post(address, message, payload, deadline, outcomes.append)
         while not outcomes:
-            self.poll(deadline)
+            self.poll(float(deadline))
         [outcome] = outcomes
         if isinstance(outcome, RpcResponse):
             return outcome
@@ -155,7 +156,7 @@ class BlockingCaller(BlockingWaits):
         address: Address,
         message: Message,
         payload: Sequence[Buffer],
-        deadline: float,
+        deadline: CallDeadline,
         on_answer: OnResponse,
     ) -> None:
         """Send a request. `on_answer` is called once, immediately or during a later `poll`."""
@@ -167,7 +168,7 @@ class BlockingCaller(BlockingWaits):
                 address, self._settings, self._watch, self._pool
             )
         try:
-            if connection.is_idle and time.monotonic() - connection.last_activity > _IDLE_SECONDS:
+            if connection.is_idle and time.monotonic() - connection.flow.heard_at > _IDLE_SECONDS:
                 self.poll(0.0)
             connection.post(message, payload, deadline, on_answer)
         except BlockStoreError:
@@ -213,7 +214,12 @@ class BlockingCallGroup:
         self._generation = 0
 
     def start(
-        self, tag: object, address: Address, message: Message, payload: Sequence[Buffer], deadline: float
+        self,
+        tag: object,
+        address: Address,
+        message: Message,
+        payload: Sequence[Buffer],
+        deadline: CallDeadline,
     ) -> None:
         """Post a request whose outcome `next` will return with `tag`."""
         self._n_in_flight += 1

@@ -19,7 +19,6 @@ from blockstore.config import (
     CALLS_PER_CONNECTION_MAX,
     QUEUED_BYTES_PER_CONNECTION_MAX,
     RECONNECT_SECONDS_MIN,
-    SEND_STALL_SECONDS_MAX,
 )
 from blockstore.error_codes import peer_closed
 from blockstore.errors import (
@@ -32,6 +31,7 @@ from blockstore.errors import (
 )
 from blockstore.ids import KiB
 from blockstore.runtime.buffers import BufferPool
+from blockstore.runtime.deadlines import CallDeadline
 from blockstore.runtime.interfaces import (
     CLOSING,
     HELLO,
@@ -39,6 +39,7 @@ from blockstore.runtime.interfaces import (
     RESPONSE,
     Address,
     Buffer,
+    BulkAddress,
     FramePrefix,
     Message,
     OnResponse,
@@ -46,13 +47,14 @@ from blockstore.runtime.interfaces import (
     RpcResponse,
 )
 from blockstore.runtime.net.blocking_handshake import IN, OUT, ConnectAttempt, DialSettings
+from blockstore.runtime.net.call_table import CallTable
+from blockstore.runtime.net.flow_monitor import FlowMonitor
 from blockstore.runtime.net.frame_reader import FrameReader
 from blockstore.runtime.net.frame_writer import FrameWriter, buffer_bytes
 from blockstore.runtime.net.peer_identity import explain_if_outdated
 from blockstore.runtime.net.socket_errors import translate_socket_error
+from blockstore.runtime.net.sockets import allow_backpressure
 from blockstore.runtime.net.tls_stream import Stream, socket_of
-
-_CALL_IDS: Final = 1 << 32
 
 _FLUSH_BYTES: Final = 64 * KiB
 """Requests are buffered until the caller waits, or until this many bytes are queued."""
@@ -102,23 +104,22 @@ class BlockingConnection:
 
     __slots__ = (
         "_address",
+        "_calls",
         "_got_response",
         "_inbox",
         "_last_error",
-        "_last_id",
         "_mask",
         "_not_before",
         "_opening",
         "_outbox",
-        "_pending",
         "_poll_set",
         "_refusal",
         "_settings",
         "_sock",
         "_watched_fd",
         "_wire",
+        "flow",
         "is_unflushed",
-        "last_activity",
     )  # fmt: skip
 
     def __init__(self, address: Address, dialling: DialSettings, watch: PollSet, pool: BufferPool) -> None:
@@ -129,24 +130,23 @@ class BlockingConnection:
         self._opening: ConnectAttempt | None = None
         self._watched_fd = -1
         self._mask = 0
-        self._pending: dict[int, tuple[OnResponse, float]] = {}
-        self._last_id = 0
+        self._calls = CallTable()
         self._got_response = False
         self._refusal: BlockStoreError | None = None  # the error in the peer's CLOSING frame
         self._not_before = -math.inf
         self._last_error: BlockStoreError = ConnectionLost("")
         self.is_unflushed = False
-        self.last_activity = 0.0  # time of the last transfer, or of connecting
+        self.flow = FlowMonitor(self._inbox, self._outbox)
 
     @property
     def is_idle(self) -> bool:
         """Whether the connection is open and has no calls in flight."""
-        return self._sock is not None and not self._pending
+        return self._sock is not None and not self._calls.pending
 
     @property
     def is_awaited(self) -> bool:
         """Whether a call or connection attempt is pending, so that `sweep` must keep running."""
-        return bool(self._pending) or self._opening is not None
+        return bool(self._calls.pending) or self._opening is not None
 
     @property
     def _n_unsent(self) -> int:
@@ -154,12 +154,12 @@ class BlockingConnection:
         return self._outbox.queued_total - self._outbox.sent_total
 
     def post(
-        self, message: Message, payload: Sequence[Buffer], deadline: float, on_answer: OnResponse
+        self, message: Message, payload: Sequence[Buffer], deadline: CallDeadline, on_answer: OnResponse
     ) -> None:
         """Queue a request, connecting if needed; `on_answer` receives the outcome."""
         now = time.monotonic()
-        pending, outbox = self._pending, self._outbox
-        if deadline <= now:
+        pending, outbox, expiry = self._calls.pending, self._outbox, float(deadline)
+        if expiry <= now:
             on_answer(DeadlineExceeded(f"{self._address}: the request timed out before it was sent"))
             return
         if self._sock is None and now < self._not_before:
@@ -173,18 +173,16 @@ class BlockingConnection:
         if queued + size > QUEUED_BYTES_PER_CONNECTION_MAX:
             on_answer(Busy(f"{queued} bytes are waiting to be sent to {self._address}"))
             return
-        call_id = self._next_id()
+        call_id = self._calls.next_id()
         try:
-            budget_ms = min(math.ceil((deadline - now) * 1000), 0xFFFF_FFFF)
+            budget_ms = min(math.ceil((expiry - now) * 1000), 0xFFFF_FFFF)
             frame = self._wire.encode(REQUEST, call_id, message, size, budget_ms)
         except BlockStoreError as error:
             on_answer(error)
             return
         if self._sock is None and self._opening is None:
             self._dial()
-        if not queued:
-            self.last_activity = now  # the stall timeout starts now
-        pending[call_id] = (on_answer, deadline)
+        pending[call_id] = (on_answer, deadline, frame, len(payload))
         outbox.put(frame, payload, None)
         self.is_unflushed = True
         if queued + size >= _FLUSH_BYTES and self._opening is None:
@@ -201,7 +199,7 @@ class BlockingConnection:
             elif sock is not None:
                 if self.is_unflushed or events & OUT:
                     self._flush(sock)
-                if events:
+                if events & ~OUT:
                     self._receive(sock)
         except BlockStoreError as error:
             self.end(error)
@@ -214,9 +212,11 @@ class BlockingConnection:
         Call this right after reading all available input, so that a pause of this process is not blamed on
         the peer.
         """
-        pending = self._pending
-        for call_id in [call_id for call_id, (_, deadline) in pending.items() if deadline <= now]:
-            pending.pop(call_id)[0](DeadlineExceeded(f"{self._address}: the request timed out"))
+        if not (self.is_awaited or self._n_unsent or self._inbox.is_inside_frame):
+            return
+        expired, reason = self.flow.sweep_calls(self._calls, self._sock, now)
+        for on_answer in expired:
+            on_answer(DeadlineExceeded(f"{self._address}: the request timed out"))
         opening = self._opening
         if opening is not None:
             if now >= opening.deadline:
@@ -224,10 +224,8 @@ class BlockingConnection:
                     self._advance_handshake(opening, opening.time_out)
                 except BlockStoreError as error:
                     self.end(error)
-        elif self._inbox.is_inside_frame and now - self.last_activity > SEND_STALL_SECONDS_MAX:
-            self.end(ConnectionLost("timed out waiting for the rest of a frame"))
-        elif self._n_unsent and now - self.last_activity > SEND_STALL_SECONDS_MAX:
-            self.end(ConnectionLost("the peer stopped reading"))
+        elif reason:
+            self.end(ConnectionLost(reason))
 
     def end(self, reason: BlockStoreError) -> None:
         """Close the connection, if any, and fail all pending calls."""
@@ -250,8 +248,7 @@ class BlockingConnection:
                 self._not_before = time.monotonic() + RECONNECT_SECONDS_MIN
             self._last_error = reason
         self._clear()
-        pending, self._pending = self._pending, {}
-        for on_answer, _ in pending.values():
+        for on_answer in self._calls.take_all():
             on_answer(reason)
 
     def close_after_fork(self) -> None:
@@ -263,8 +260,7 @@ class BlockingConnection:
         if sock is not None:
             os.close(socket_of(sock).detach())
         self._clear()
-        pending, self._pending = self._pending, {}
-        for on_answer, _ in pending.values():
+        for on_answer in self._calls.take_all():
             on_answer(
                 ConnectionLost(f"{self._address}: the connection belongs to the parent process after a fork")
             )
@@ -275,38 +271,25 @@ class BlockingConnection:
         self._outbox.drop()
         self.is_unflushed = False
 
-    def _next_id(self) -> int:
-        """Return an unused 32-bit call ID, skipping the reserved 0 and IDs still pending after a wrap."""
-        call_id = self._last_id
-        while True:
-            call_id = (call_id + 1) % _CALL_IDS
-            if call_id and call_id not in self._pending:
-                self._last_id = call_id
-                return call_id
-
     # --- frames
 
     def _flush(self, sock: Stream) -> None:
         """Send what the socket accepts, and watch for writability if it is full."""
-        outbox = self._outbox
-        sent = outbox.sent_total
-        flushed = outbox.flush(sock)
+        flushed = self._outbox.flush(sock)
         self.is_unflushed = False
         self._watch(sock, IN | OUT if flushed == "until writable" else IN)
-        if outbox.sent_total != sent:
-            self.last_activity = time.monotonic()
 
     def _receive(self, sock: Stream) -> None:
         """Read and dispatch the available frames without blocking."""
         inbox = self._inbox
         while True:
+            self.flow.heard_at = time.monotonic()
             try:
                 received = inbox.receive(sock)
             except BlockingIOError:
                 return
             if received == 0:
                 raise peer_closed()
-            self.last_activity = time.monotonic()
             inbox.parse()
             if inbox.drained:
                 return
@@ -315,10 +298,14 @@ class BlockingConnection:
         """Complete the call for a response frame, or record why the server is closing."""
         if prefix.kind == RESPONSE:
             self._got_response = True
-            entry = self._pending.pop(prefix.call_id, None)
-            if entry is None:  # a late response, or the response to the hello
+            calls = self._calls
+            entry = calls.pending.pop(prefix.call_id, None)
+            if entry is None:  # a pulse, a late response, or the response to the hello
+                if not prefix.call_id and prefix.payload_bytes:
+                    calls.on_pulse(self._wire.decode_pulse(payload.view), self.flow.heard_at)
                 payload.release()
                 return
+            calls.last_answered_id = prefix.call_id
             error = self._wire.error_of(message)
             entry[0](
                 RpcResponse(message, payload) if error is None else explain_if_outdated(error, self._address)
@@ -364,5 +351,7 @@ class BlockingConnection:
             self._got_response = opening.is_greeting
             self._opening = None
             self._sock = sock
-            self.last_activity = time.monotonic()
+            self.flow.heard_at = time.monotonic()
+            if isinstance(self._address, BulkAddress):
+                allow_backpressure(sock)
             self._flush(sock)

@@ -9,8 +9,10 @@ validated the frame.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
+from blockstore.errors import BlockStoreError
 from blockstore.ids import KiB
 from blockstore.runtime.buffers import BufferPool
 from blockstore.runtime.interfaces import FrameCodec, FramePrefix, Message, Payload
@@ -29,7 +31,7 @@ _TAIL_BYTES: Final = 4 * KiB  # read after a payload: enough for the next header
 class FrameReader:
     __slots__ = (
         "_end", "_filled", "_message", "_needed", "_on_frame", "_payload", "_pool", "_prefix", "_start",
-        "_view", "_was_direct", "_wire", "drained", "received_total",
+        "_view", "_was_direct", "_wire", "drained", "may_receive", "received_total",
     )  # fmt: skip
 
     def __init__(self, wire: FrameCodec, pool: BufferPool, on_frame: OnFrame) -> None:
@@ -37,6 +39,8 @@ class FrameReader:
         self._pool = pool
         self._on_frame: OnFrame = on_frame
         self.received_total = 0
+        self.may_receive: Callable[[int], bool] | None = None
+        """Decides whether a large payload of the given size is read now. Otherwise, `parse` stops early."""
         self.drained = False
         """Whether the last `receive` was short, so that the socket is probably empty."""
         self._view = memoryview(b"")  # allocated lazily, so silent connections use no memory
@@ -54,6 +58,15 @@ class FrameReader:
     def is_inside_frame(self) -> bool:
         """Whether a frame has been only partly received."""
         return self._end > self._start or self._payload is not None
+
+    def find_arriving(self) -> tuple[int, int]:
+        """Return the call ID of the partly received frame, or 0, and the bytes that a large payload lacks."""
+        if self._payload is not None and self._prefix is not None:
+            return self._prefix.call_id, len(self._payload) - self._filled
+        if self._end - self._start >= self._wire.prefix_bytes:
+            with suppress(BlockStoreError):  # `parse` has reported it.
+                return self._wire.parse_prefix(self._view, self._start).call_id, 0
+        return 0, 0
 
     def receive(self, sock: Stream) -> int:
         """Receive once and return the byte count, or 0 at the end of the stream.
@@ -117,6 +130,8 @@ class FrameReader:
                 return True
             message = decode(prefix, view[header_start:header_end])
             if is_direct:
+                if self.may_receive is not None and not self.may_receive(payload_bytes):
+                    return False
                 self._begin_payload(prefix, message, header_end)
                 continue
             self._start = needed_end
@@ -129,6 +144,7 @@ class FrameReader:
     def close(self) -> None:
         """Release all buffers and the callback. No frame may be parsed afterwards."""
         self._on_frame = lambda *_: None
+        self.may_receive = None
         self.drop()
 
     def drop(self) -> None:

@@ -64,6 +64,22 @@ class FrameWriter:
             marks.popleft()[1]()
         return flushed
 
+    def withdraw(self, frames: Sequence[tuple[bytes, int]]) -> None:
+        """Remove the given frames, each with its number of payload buffers, unless their sending has begun.
+
+        Sending replaces a frame's object in the queue, so its identity shows that it is untouched.
+        """
+        assert not self._marks, "only requests are withdrawn"
+        n_buffers = {id(frame): n for frame, n in frames}
+        queued, self._pieces = self._pieces, deque()
+        while queued:
+            piece = queued.popleft()
+            if id(piece) in n_buffers:
+                payload = [queued.popleft() for _ in range(n_buffers[id(piece)])]
+                self.queued_total -= len(piece) + buffer_bytes(payload)
+            else:
+                self._pieces.append(piece)
+
     def drop(self) -> None:
         """Discard all queued data and call its `on_sent` callbacks."""
         self._pieces.clear()

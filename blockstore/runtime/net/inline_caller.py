@@ -6,6 +6,7 @@ thread-safe. `api/` creates one per thread.
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import deque
 from collections.abc import Sequence
@@ -15,6 +16,7 @@ from typing import Any, Final
 
 from blockstore.errors import BlockStoreError, DeadlineExceeded
 from blockstore.ids import KiB
+from blockstore.runtime.deadlines import CallDeadline
 from blockstore.runtime.interfaces import Address, Buffer, Clock, Message, Network, Payload, RpcResponse
 from blockstore.runtime.loop.inline_loop import InlineLoop, LoopEnded, Work
 from blockstore.runtime.net.blocking_caller import BlockingWaits
@@ -35,7 +37,7 @@ class InlineCaller(BlockingWaits):
         self.now = clock.now
 
     async def call(
-        self, address: Address, message: Message, payload: Sequence[Buffer], deadline: float
+        self, address: Address, message: Message, payload: Sequence[Buffer], deadline: CallDeadline
     ) -> RpcResponse:
         """Post a request on the embedded node's loop and block until its outcome arrives."""
         waiting = _ThreadSignal()
@@ -50,7 +52,8 @@ class InlineCaller(BlockingWaits):
 
         self.loop.run(post, outcomes.__len__)
         while not outcomes:
-            if not waiting.wait(outcomes, deadline + GRACE_SECONDS - self.now()):
+            seconds = float(deadline) + GRACE_SECONDS - self.now()
+            if not waiting.wait(outcomes, seconds) and seconds <= 0:
                 raise DeadlineExceeded(f"{address}: the request timed out")
         [outcome] = outcomes
         if isinstance(outcome, RpcResponse):
@@ -80,6 +83,7 @@ class InlineCallGroup:
     __slots__ = (
         "_caller",
         "_completed",
+        "_deadlines",
         "_generation",
         "_n_in_flight",
         "_network",
@@ -92,16 +96,23 @@ class InlineCallGroup:
         self._caller, self._network = caller, network
         self._completed = deque[tuple[int, object, Outcome]]()  # the loop appends and only this thread pops
         self._posts: list[Work] = []
+        self._deadlines: list[CallDeadline] = []
         self._unsent = 0  # payload bytes in `_posts`
         self._n_in_flight = 0
         self._generation = 0
         self._waiting = _ThreadSignal()
 
     def start(
-        self, tag: object, address: Address, message: Message, payload: Sequence[Buffer], deadline: float
+        self,
+        tag: object,
+        address: Address,
+        message: Message,
+        payload: Sequence[Buffer],
+        deadline: CallDeadline,
     ) -> None:
         """Add a request to the unsent batch, and send the batch once it is large."""
         self._n_in_flight += 1
+        self._deadlines.append(deadline)
         generation = self._generation
 
         def on_answer(outcome: Outcome) -> None:
@@ -122,8 +133,11 @@ class InlineCallGroup:
         if self._posts:
             self._send()
         while self._n_in_flight:
-            if not completed and not self._waiting.wait(completed, until - self._caller.now()):
-                return None
+            while not completed:
+                limit = until if until < math.inf else max(map(float, self._deadlines)) + GRACE_SECONDS
+                seconds = limit - self._caller.now()
+                if not self._waiting.wait(completed, seconds) and seconds <= 0:
+                    return None
             generation, tag, outcome = completed.popleft()
             if isinstance(outcome, RpcResponse):
                 outcome = self._caller.adopt_response(outcome)
@@ -138,6 +152,7 @@ class InlineCallGroup:
         self._generation += 1
         self._n_in_flight = 0
         self._posts.clear()
+        self._deadlines.clear()
         while self._completed:
             _, _, outcome = self._completed.popleft()
             if isinstance(outcome, RpcResponse):

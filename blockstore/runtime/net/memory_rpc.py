@@ -7,6 +7,8 @@ A request payload that is a single `bytes` object, or a view of one, is not copi
 because the sender may reuse its buffer after the response while the receiver still holds the payload. A
 response with a single buffer is not copied, and `on_sent` is called when the receiver releases it. Several
 buffers are joined.
+
+There are no pulses. A channel asks the transport and the listener for the progress of each pending call.
 """
 
 from __future__ import annotations
@@ -36,11 +38,14 @@ from blockstore.errors import (
     DeadlineExceeded,
     InvalidRequest,
 )
-from blockstore.runtime.handler_errors import dispatch_call
+from blockstore.runtime.deadlines import Attempt, CallDeadline
+from blockstore.runtime.handler_errors import dispatch_call, has_advanced
 from blockstore.runtime.interfaces import (
     Address,
     Buffer,
+    BulkAddress,
     Clock,
+    FindProgress,
     Handler,
     Message,
     Network,
@@ -49,6 +54,7 @@ from blockstore.runtime.interfaces import (
     Peer,
     RpcChannel,
     RpcResponse,
+    find_no_progress,
 )
 from blockstore.runtime.loop.deadline_sweeper import DeadlineSweeper
 from blockstore.runtime.loop.owned_nursery import OwnedNursery
@@ -73,11 +79,25 @@ class RpcTransport(Protocol):
         may_repeat: bool,
         about: Message = None,
         payload_bytes: int = 0,
+        is_bulk: bool = False,
     ) -> None:
         """Call `deliver` later: at most once, or any number of times if `may_repeat` is set.
 
-        `about` is the request, response or error, for transports that inspect their traffic.
+        `about` is the request, response or error, for transports that inspect their traffic. `is_bulk`
+        selects the connection for large transfers.
         """
+        ...
+
+    def is_moving(self, deliver: Callable[[], None]) -> bool:
+        """Return True if the message is in a queue that advances."""
+        ...
+
+    def withdraw(self, deliver: Callable[[], None]) -> None:
+        """Drop the message if a real connection could."""
+        ...
+
+    def is_heard(self, source: str, target: str) -> bool:
+        """Return True if pulses from `source` would reach `target`."""
         ...
 
     async def run(self) -> None:
@@ -104,6 +124,7 @@ class LosslessTransport:
         may_repeat: bool,
         about: Message = None,
         payload_bytes: int = 0,
+        is_bulk: bool = False,
     ) -> None:
         """Schedule `deliver` for the end of the current step or for the delivery task."""
         if not self._queue and self._step is not None and self._step.is_open:
@@ -113,6 +134,15 @@ class LosslessTransport:
         task, self._task = self._task, None
         if task is not None:
             trio.lowlevel.reschedule(task, outcome.Value(None))
+
+    def is_moving(self, deliver: Callable[[], None]) -> bool:
+        return False
+
+    def withdraw(self, deliver: Callable[[], None]) -> None:
+        """Do nothing, because no message waits for longer than a tick."""
+
+    def is_heard(self, source: str, target: str) -> bool:
+        return True
 
     async def run(self) -> None:
         """Run queued deliveries in order until cancelled."""
@@ -182,14 +212,18 @@ class MemoryNetwork:
             for lane in list(self._channels.values()):
                 lane.fail_all(ConnectionLost(f"{lane.address}: the connection was closed locally"))
 
-    def attach(self, address: Address, handler: Handler, peer: Peer) -> MemoryListener:
+    def attach(
+        self, address: Address, handler: Handler, peer: Peer, find_progress: FindProgress = find_no_progress
+    ) -> MemoryListener:
         """Serve `address` until the listener is closed.
 
         Callers appear as `peer` unless they use `as_peer`.
         """
         if address.endpoint in self.listeners:
             raise AddressInUse(str(address))
-        listener = self.listeners[address.endpoint] = MemoryListener(self, address, handler, peer)
+        listener = self.listeners[address.endpoint] = MemoryListener(
+            self, address, handler, peer, find_progress
+        )
         return listener
 
     def channel(self, address: Address) -> MemoryChannel:
@@ -262,7 +296,18 @@ class _PeerView:
 
 
 class MemoryChannel:
-    __slots__ = ("_bytes", "_last_id", "_network", "_peer", "_pending", "_source", "_target", "address")
+    __slots__ = (
+        "_bytes",
+        "_is_bulk",
+        "_last_id",
+        "_network",
+        "_peer",
+        "_pending",
+        "_source",
+        "_stages",
+        "_target",
+        "address",
+    )
 
     def __init__(self, network: MemoryNetwork, source: str, peer: Peer | None, address: Address) -> None:
         self.address = address
@@ -270,7 +315,10 @@ class MemoryChannel:
         self._network = network
         self._source = source
         self._peer = peer
-        self._pending: dict[int, tuple[OnResponse, float, int]] = {}
+        self._pending: dict[int, tuple[OnResponse, CallDeadline, int]] = {}
+        self._stages: dict[int, MemoryCall | Callable[[], None]] = {}
+        """Where each pending call is: at the listener, or in transit as the delivery of a message."""
+        self._is_bulk = isinstance(address, BulkAddress)
         self._last_id = 0
         self._bytes = 0  # payload bytes of pending calls
 
@@ -280,27 +328,35 @@ class MemoryChannel:
         return bool(self._pending)
 
     def post(
-        self, message: Message, payload: Sequence[Buffer], deadline: float, on_answer: OnResponse
+        self, message: Message, payload: Sequence[Buffer], deadline: CallDeadline, on_answer: OnResponse
     ) -> None:
         """Send a request without waiting; `on_answer` receives the response or error."""
         network = self._network
         size = buffer_bytes(payload) if payload else 0
-        refusal = self._find_refusal(size, deadline)
+        expiry = float(deadline)
+        budget = expiry - network.clock.now()
+        refusal = self._find_refusal(size, budget)
         if refusal is not None:
             network.fail_soon(on_answer, refusal)
             return
         self._last_id = call_id = self._last_id + 1
         self._pending[call_id] = (on_answer, deadline, size)
-        network.sweeper.schedule(deadline)
+        network.sweeper.schedule(expiry)
         self._bytes += size
-        budget = deadline - network.clock.now()
         deliver = partial(self._deliver, call_id, message, _request_view(payload) if size else None, budget)
+        self._stages[call_id] = deliver
         network.transport.transmit(
-            self._source, self._target, deliver, may_repeat=True, about=message, payload_bytes=size
+            self._source,
+            self._target,
+            deliver,
+            may_repeat=True,
+            about=message,
+            payload_bytes=size,
+            is_bulk=self._is_bulk,
         )
 
     @trio.lowlevel.enable_ki_protection
-    async def call(self, message: Message, payload: Sequence[Buffer], deadline: float) -> RpcResponse:
+    async def call(self, message: Message, payload: Sequence[Buffer], deadline: CallDeadline) -> RpcResponse:
         """Send a request and wait for its response."""
         waiter = ResponseWaiter()
         self.post(message, payload, deadline, waiter)
@@ -308,10 +364,25 @@ class MemoryChannel:
 
     def sweep(self, now: float) -> float:
         """Fail expired calls and return the earliest remaining deadline."""
-        late = [call_id for call_id, (_, deadline, _) in self._pending.items() if deadline <= now]
-        for call_id in late:
-            self.complete(call_id, DeadlineExceeded(f"{self.address}: the request timed out"))
-        return min((deadline for _, deadline, _ in self._pending.values()), default=math.inf)
+        for call_id, (_, deadline, _) in list(self._pending.items()):
+            if isinstance(deadline, Attempt) and call_id in self._stages:
+                self._update_attempt(deadline, self._stages[call_id], now)
+            if float(deadline) <= now:
+                self.complete(call_id, DeadlineExceeded(f"{self.address}: the request timed out"))
+        return min((float(deadline) for _, deadline, _ in self._pending.values()), default=math.inf)
+
+    def _update_attempt(self, attempt: Attempt, stage: MemoryCall | Callable[[], None], now: float) -> None:
+        """Record a call's progress, and withdraw its message if it has expired."""
+        transport = self._network.transport
+        if not isinstance(stage, MemoryCall):
+            if transport.is_moving(stage):
+                attempt.on_moved(now)
+            if float(attempt) <= now:
+                transport.withdraw(stage)
+        elif stage in stage.listener.calls and transport.is_heard(self._target, self._source):
+            attempt.on_heard(now)
+            if has_advanced(stage, stage.listener.find_progress):
+                attempt.on_moved(now)
 
     def complete(self, call_id: int, answer: RpcResponse | BlockStoreError) -> None:
         """Pass an outcome to its pending call, or release it if the call has ended."""
@@ -319,6 +390,7 @@ class MemoryChannel:
         if entry is not None:
             on_answer, _, size = entry
             self._bytes -= size
+            del self._stages[call_id]
             on_answer(answer)
         elif isinstance(answer, RpcResponse):
             answer.payload.release()
@@ -331,22 +403,31 @@ class MemoryChannel:
     def forget_all(self) -> None:
         """Discard all pending calls without running their callbacks."""
         self._pending.clear()
+        self._stages.clear()
         self._bytes = 0
 
     def send_response(self, call_id: int, answer: RpcResponse | BlockStoreError) -> None:
         """Transmit a call's response or error back to the caller."""
         deliver = partial(self.complete, call_id, answer)
+        if call_id in self._stages:
+            self._stages[call_id] = deliver
         about, size = (
             (answer.message, len(answer.payload.view)) if isinstance(answer, RpcResponse) else (answer, 0)
         )
         self._network.transport.transmit(
-            self._target, self._source, deliver, may_repeat=False, about=about, payload_bytes=size
+            self._target,
+            self._source,
+            deliver,
+            may_repeat=False,
+            about=about,
+            payload_bytes=size,
+            is_bulk=self._is_bulk,
         )
 
-    def _find_refusal(self, size: int, deadline: float) -> BlockStoreError | None:
+    def _find_refusal(self, size: int, budget: float) -> BlockStoreError | None:
         """Return the error that prevents sending a request now, or None."""
         network, address = self._network, self.address
-        if deadline <= network.clock.now():
+        if budget <= 0:
             return DeadlineExceeded(f"{address}: the request timed out before it was sent")
         if network.is_closed:
             return ConnectionLost(f"{address}: the connection was closed locally")
@@ -367,14 +448,23 @@ class MemoryChannel:
             self.complete(call_id, ConnectionLost(f"{self.address}: Connection refused"))
             return
         payload = NO_PAYLOAD if view is None else Payload(view)
-        deadline = listener.network.clock.now() + budget
-        listener.take(
-            MemoryCall(listener, self, call_id, self._peer or listener.peer, message, payload, deadline)
-        )
+        now, peer = listener.network.clock.now(), self._peer or listener.peer
+        call = MemoryCall(listener, self, call_id, peer, message, payload, now + budget, now)
+        if call_id in self._stages:
+            self._stages[call_id] = call
+        listener.take(call)
 
 
 class MemoryListener:
-    def __init__(self, network: MemoryNetwork, address: Address, handler: Handler, peer: Peer) -> None:
+    def __init__(
+        self,
+        network: MemoryNetwork,
+        address: Address,
+        handler: Handler,
+        peer: Peer,
+        find_progress: FindProgress,
+    ) -> None:
+        self.find_progress = find_progress
         self.address = address
         self.peer = peer
         self.calls: dict[MemoryCall, None] = {}
@@ -412,7 +502,7 @@ class MemoryListener:
 class MemoryCall:
     """The `IncomingCall` of an in-process connection."""
 
-    __slots__ = ("_call_id", "_channel", "_listener", "deadline", "message", "payload", "peer")
+    __slots__ = ("_call_id", "_channel", "deadline", "listener", "message", "moved_at", "payload", "peer")
 
     def __init__(
         self,
@@ -423,14 +513,16 @@ class MemoryCall:
         message: Message,
         payload: Payload,
         deadline: float,
+        now: float,
     ) -> None:
-        self._listener = listener
+        self.listener = listener
         self._channel: MemoryChannel | None = lane
         self._call_id = call_id
         self.peer = peer
         self.message = message
         self.payload = payload
         self.deadline = deadline
+        self.moved_at = now
 
     def respond(
         self, message: Message, payload: Sequence[Buffer] = (), on_sent: Callable[[], None] | None = None
@@ -466,7 +558,7 @@ class MemoryCall:
     def _settle(self) -> MemoryChannel | None:
         """Mark the call as answered and return its channel, or None if it already was."""
         lane, self._channel = self._channel, None
-        self._listener.calls.pop(self, None)
+        self.listener.calls.pop(self, None)
         return lane
 
 

@@ -12,7 +12,7 @@ import socket
 import ssl
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from types import TracebackType
-from typing import Final, Self
+from typing import Self
 
 import trio
 
@@ -33,6 +33,7 @@ from blockstore.errors import (
 )
 from blockstore.metrics import Metric
 from blockstore.runtime.buffers import BufferPool
+from blockstore.runtime.deadlines import CallDeadline
 from blockstore.runtime.interfaces import (
     CLOSING,
     HELLO,
@@ -40,6 +41,7 @@ from blockstore.runtime.interfaces import (
     RESPONSE,
     Address,
     Buffer,
+    BulkAddress,
     Clock,
     FrameCodec,
     FramePrefix,
@@ -51,6 +53,7 @@ from blockstore.runtime.interfaces import (
 from blockstore.runtime.loop.deadline_sweeper import DeadlineSweeper
 from blockstore.runtime.loop.owned_nursery import OwnedNursery
 from blockstore.runtime.loop.response_waiter import ResponseWaiter
+from blockstore.runtime.net.call_table import CallTable
 from blockstore.runtime.net.frame_writer import buffer_bytes
 from blockstore.runtime.net.peer_identity import (
     CheckServer,
@@ -64,10 +67,14 @@ from blockstore.runtime.net.peer_identity import (
 from blockstore.runtime.net.result_pool import ResultPool
 from blockstore.runtime.net.rpc_socket import RpcSocket, TrafficCounters
 from blockstore.runtime.net.socket_errors import translate_socket_error
-from blockstore.runtime.net.sockets import complete_handshake, connect_tcp, connect_trusted_unix, connect_unix
+from blockstore.runtime.net.sockets import (
+    allow_backpressure,
+    complete_handshake,
+    connect_tcp,
+    connect_trusted_unix,
+    connect_unix,
+)
 from blockstore.runtime.net.tls_stream import Stream, TlsStream
-
-_CALL_IDS: Final = 1 << 32
 
 
 class RealNetwork:
@@ -146,14 +153,13 @@ class RealChannel:
     """A `RpcChannel` to one peer. If it is disconnected, the next `post` reconnects."""
 
     __slots__ = (
+        "_calls",
         "_clock",
         "_got_response",
         "_is_shared",
         "_last_error",
-        "_last_id",
         "_network",
         "_not_before",
-        "_pending",
         "_refusal",
         "_socket",
         "_wire",
@@ -166,8 +172,7 @@ class RealChannel:
         self._clock = network.clock
         self._wire = network.wire
         self._socket: RpcSocket | None = None
-        self._pending: dict[int, tuple[OnResponse, float]] = {}
-        self._last_id = 0
+        self._calls = CallTable()
         self._is_shared = False  # calls have overlapped since the channel was last idle
         self._got_response = False
         self._refusal: BlockStoreError | None = None  # the error in the peer's CLOSING frame
@@ -177,7 +182,7 @@ class RealChannel:
     @property
     def has_pending(self) -> bool:
         """Whether any call is awaiting its response."""
-        return bool(self._pending)
+        return bool(self._calls.pending)
 
     @property
     def rpc_socket(self) -> RpcSocket | None:
@@ -185,14 +190,14 @@ class RealChannel:
         return self._socket
 
     def post(
-        self, message: Message, payload: Sequence[Buffer], deadline: float, on_answer: OnResponse
+        self, message: Message, payload: Sequence[Buffer], deadline: CallDeadline, on_answer: OnResponse
     ) -> None:
         """Send a request, connecting if needed; `on_answer` receives the outcome."""
         network = self._network
         now = self._clock.now()
         lane_socket = self._socket
-        pending = self._pending
-        if deadline <= now:
+        pending, expiry = self._calls.pending, float(deadline)
+        if expiry <= now:
             network.fail_soon(
                 on_answer, DeadlineExceeded(f"{self.address}: the request timed out before it was sent")
             )
@@ -216,8 +221,8 @@ class RealChannel:
                 on_answer, Busy(f"{lane_socket.queued_bytes} bytes are waiting to be sent to {self.address}")
             )
             return
-        call_id = self._next_id()
-        budget_ms = min(math.ceil((deadline - now) * 1000), 0xFFFF_FFFF)
+        call_id = self._calls.next_id()
+        budget_ms = min(math.ceil((expiry - now) * 1000), 0xFFFF_FFFF)
         try:
             frame = self._wire.encode(REQUEST, call_id, message, size, budget_ms)
         except BlockStoreError as error:
@@ -228,12 +233,12 @@ class RealChannel:
             self._is_shared = True
         else:
             is_awaited, self._is_shared = not self._is_shared, False
-        pending[call_id] = (on_answer, deadline)
-        network.sweeper.schedule(deadline)
+        pending[call_id] = (on_answer, deadline, frame, len(payload))
+        network.sweeper.schedule(expiry)
         lane_socket.send(frame, payload, is_awaited=is_awaited)
 
     @trio.lowlevel.enable_ki_protection
-    async def call(self, message: Message, payload: Sequence[Buffer], deadline: float) -> RpcResponse:
+    async def call(self, message: Message, payload: Sequence[Buffer], deadline: CallDeadline) -> RpcResponse:
         """Send a request and wait for its response."""
         waiter = ResponseWaiter()
         self.post(message, payload, deadline, waiter)
@@ -241,34 +246,20 @@ class RealChannel:
 
     def sweep(self, now: float) -> float:
         """Fail expired calls, close a stalled connection, and return the earliest remaining deadline."""
-        late = [call_id for call_id, (_, deadline) in self._pending.items() if deadline <= now]
-        for call_id in late:
-            entry = self._pending.pop(call_id, None)
-            if entry is not None:
-                entry[0](DeadlineExceeded(f"{self.address}: the request timed out"))
-        if self._socket is not None and (stall := self._socket.find_stall(now)):
-            self._socket.end(stall)
-        return min((deadline for _, deadline in self._pending.values()), default=math.inf)
+        if self._socket is not None:
+            for on_answer in self._socket.sweep_calls(self._calls, now):
+                on_answer(DeadlineExceeded(f"{self.address}: the request timed out"))
+        return self._calls.next_expiry()
 
     def fail_all(self, error: BlockStoreError) -> None:
         """Fail every pending call with `error`."""
-        pending, self._pending = self._pending, {}
-        for on_answer, _ in pending.values():
+        for on_answer in self._calls.take_all():
             on_answer(error)
-
-    def _next_id(self) -> int:
-        """Return an unused 32-bit call ID, skipping the reserved 0 and IDs still pending after a wrap."""
-        call_id = self._last_id
-        while True:
-            call_id = (call_id + 1) % _CALL_IDS
-            if call_id and call_id not in self._pending:
-                self._last_id = call_id
-                return call_id
 
     def _dial(self) -> RpcSocket | None:
         """Start connecting and return the new `RpcSocket`, or None if the network is closed."""
         network = self._network
-        lane_socket = RpcSocket(self._wire, network.pool, self._on_frame, pauses=False)
+        lane_socket = RpcSocket(self._wire, network.pool, self._on_frame, pauses=False, now=self._clock.now)
         self._got_response = False
         self._refusal = None
         if not network.start_soon(self._run):
@@ -291,6 +282,8 @@ class RealChannel:
             except OSError as error:
                 reason = as_wrong_node(translate_socket_error(error), self.address)
             else:
+                if isinstance(self.address, BulkAddress):
+                    allow_backpressure(sock)
                 await lane_socket.run(sock)
                 reason = self._refusal or lane_socket.reason or reason
         finally:
@@ -376,10 +369,14 @@ class RealChannel:
         kind = prefix.kind
         if kind == RESPONSE:
             self._got_response = True
-            entry = self._pending.pop(prefix.call_id, None)
-            if entry is None:  # a late response, or the response to the hello
+            calls = self._calls
+            entry = calls.pending.pop(prefix.call_id, None)
+            if entry is None:  # a pulse, a late response, or the response to the hello
+                if not prefix.call_id and prefix.payload_bytes:
+                    calls.on_pulse(self._wire.decode_pulse(payload.view), self._clock.now())
                 payload.release()
                 return
+            calls.last_answered_id = prefix.call_id
             error = self._wire.error_of(message)
             entry[0](
                 RpcResponse(message, payload) if error is None else explain_if_outdated(error, self.address)

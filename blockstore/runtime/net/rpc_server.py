@@ -4,6 +4,8 @@ A new connection must pass `authorize` with its certificate, or without TLS with
 been silent for HANDSHAKE_SECONDS_MAX. Its requests are then passed to the handler synchronously and in order,
 and the handler may respond at any time. A misbehaving peer loses only its own connection. The server logs the
 peer and the reason, and sends the reason in a final frame.
+
+A connection gets a `Pulse` after its authentication, and then periodically while it has unfinished requests.
 """
 
 from __future__ import annotations
@@ -25,7 +27,9 @@ from blockstore.config import (
     HANDSHAKE_SECONDS_MAX,
     OPENING_SECONDS_MAX,
     QUEUED_BYTES_PER_CONNECTION_MAX,
+    RECEIVED_BYTES_PER_CONNECTION_MAX,
     STALL_CHECK_SECONDS,
+    STALL_SECONDS_MAX,
     UNAUTHENTICATED_CONNECTIONS_MAX,
 )
 from blockstore.error_codes import credentials_required, describe
@@ -40,7 +44,7 @@ from blockstore.errors import (
 from blockstore.metrics import Metric
 from blockstore.runtime.buffers import BufferPool
 from blockstore.runtime.cycles import weak_callback
-from blockstore.runtime.handler_errors import dispatch_call, log
+from blockstore.runtime.handler_errors import dispatch_call, has_advanced, log
 from blockstore.runtime.interfaces import (
     CLOSING,
     HELLO,
@@ -50,17 +54,21 @@ from blockstore.runtime.interfaces import (
     Buffer,
     Clock,
     ExpectedRefusal,
+    FindProgress,
     FrameCodec,
     FramePrefix,
     Handler,
     Message,
     Payload,
     Peer,
+    Pulse,
+    find_no_progress,
 )
 from blockstore.runtime.loop.deadline_sweeper import DeadlineSweeper
 from blockstore.runtime.loop.owned_nursery import OwnedNursery
 from blockstore.runtime.net.frame_writer import buffer_bytes
 from blockstore.runtime.net.listening import ListeningSockets, close_socket
+from blockstore.runtime.net.receive_gate import ReceiveGate
 from blockstore.runtime.net.rpc_socket import RpcSocket, TrafficCounters
 from blockstore.runtime.net.socket_errors import NOT_TLS, translate_socket_error
 from blockstore.runtime.net.sockets import (
@@ -98,6 +106,7 @@ class RealListener:
         unauthenticated_max: int = UNAUTHENTICATED_CONNECTIONS_MAX,
         calls_max: int = CALLS_PER_CONNECTION_MAX,
         local_only: bool = False,
+        find_progress: FindProgress = find_no_progress,
     ) -> None:
         """Create a server.
 
@@ -105,6 +114,8 @@ class RealListener:
         """
         self.address = address
         self.handler = handler
+        self.find_progress = find_progress
+        self.gate = ReceiveGate()
         self.authorize = authorize
         self.clock = clock
         self.wire = wire
@@ -211,9 +222,10 @@ class RealListener:
         if now - self._swept > HANDSHAKE_SECONDS_MAX / 2:
             for unauthenticated in self.unauthenticated:
                 unauthenticated.reset_handshake_timer(now)
-        self._swept = now
+        seconds, self._swept = min(now - self._swept, STALL_SECONDS_MAX), now
+        self.gate.admit()
         for connection in list(self.connections):
-            connection.sweep(now)
+            connection.sweep(now, seconds)
         if self._refused > 1:
             log.warning("refused %d more connections", self._refused - 1)
         self._refused = 0
@@ -225,15 +237,19 @@ class RpcServerConnection:
 
     __slots__ = (
         "__weakref__",
+        "_calls",
+        "_gate_steps",
+        "_is_admitted",
         "_is_close_logged",
         "_is_refused",
+        "_last_call_id",
         "_last_received",
         "_listener",
-        "_n_calls",
         "_opening",
         "_rpc_socket",
         "_since",
         "_sock",
+        "_swept_call_id",
         "_wire",
         "name",
         "peer",
@@ -246,7 +262,9 @@ class RpcServerConnection:
         self._sock = sock
         self.name = name
         self._since = self._last_received = listener.clock.now()
-        self._n_calls = 0
+        self._calls: dict[RealCall, None] = {}
+        self._last_call_id = self._swept_call_id = self._gate_steps = 0
+        self._is_admitted = False  # the gate has admitted the next payload
         self._is_close_logged = False
         self._is_refused = False
         self._opening = trio.CancelScope()
@@ -256,6 +274,7 @@ class RpcServerConnection:
             self._on_frame,
             pauses=True,
             farewell=weak_callback(self._closing_frame),
+            may_receive=self._may_receive,
         )
 
     async def run(self) -> None:
@@ -269,6 +288,7 @@ class RpcServerConnection:
         finally:
             close_socket(self._sock)  # already closed, unless something failed in between
             listener.connections.pop(self, None)
+            listener.gate.leave(self._on_admitted)
             listener.unauthenticated.pop(self, None)
             listener.traffic.end(self._rpc_socket)
             self._rpc_socket.drop()
@@ -291,8 +311,8 @@ class RpcServerConnection:
     def reset_handshake_timer(self, now: float) -> None:
         self._since = self._last_received = now
 
-    def sweep(self, now: float) -> None:
-        """Abort the connection if its handshake has timed out or its traffic has stalled."""
+    def sweep(self, now: float, seconds: float) -> None:
+        """Abort a connection whose handshake or traffic has stalled, or report the last `seconds` to it."""
         if self.peer is None and now > min(
             self._last_received + HANDSHAKE_SECONDS_MAX, self._since + OPENING_SECONDS_MAX
         ):
@@ -301,6 +321,36 @@ class RpcServerConnection:
             )
         elif stall := self._rpc_socket.find_stall(now):
             self.abort(stall)
+        elif self.peer is not None:
+            self._send_pulse(min(seconds, now - self._since))
+
+    def _send_pulse(self, seconds: float) -> None:
+        """Send a pulse if a request is pending or arriving."""
+        listener, rpc_socket = self._listener, self._rpc_socket
+        is_moving = rpc_socket.flow.has_moved
+        is_inside_record = is_moving and self._last_call_id == self._swept_call_id
+        is_moving |= rpc_socket.is_gated and listener.gate.n_steps != self._gate_steps
+        self._swept_call_id, self._gate_steps = self._last_call_id, listener.gate.n_steps
+        if self._calls or rpc_socket.is_inside_frame or is_inside_record:
+            advancing = [
+                call.call_id for call in list(self._calls) if has_advanced(call, listener.find_progress)
+            ]
+            is_moving |= bool(advancing) and rpc_socket.held_bytes > RECEIVED_BYTES_PER_CONNECTION_MAX
+            rpc_socket.send(self._wire.encode_pulse(Pulse(seconds, self._last_call_id, is_moving, advancing)))
+
+    def _announce_pulses(self) -> None:
+        self._rpc_socket.send(self._wire.encode_pulse(Pulse(0.0, 0, False)))
+
+    def _may_receive(self, n_bytes: int) -> bool:
+        """Return True if a payload is read now. Nodes never wait, because pending requests depend on them."""
+        was_admitted, self._is_admitted = self._is_admitted, False
+        if not was_admitted and (self.peer is None or self.peer.role != "node"):
+            self._rpc_socket.is_gated = not self._listener.gate.enter(n_bytes, self._on_admitted)
+        return not self._rpc_socket.is_gated
+
+    def _on_admitted(self) -> None:
+        self._is_admitted, self._rpc_socket.is_gated = True, False
+        self._rpc_socket.unpause()
 
     def respond(
         self, call_id: int, message: Message, payload: Sequence[Buffer], on_sent: Callable[[], None] | None
@@ -322,7 +372,7 @@ class RpcServerConnection:
                 on_sent()
             self.fail(call_id, error)
             return
-        lane_socket.send(frame, payload, on_sent, is_awaited=not self._n_calls)
+        lane_socket.send(frame, payload, on_sent, is_awaited=not self._calls)
 
     def fail(self, call_id: int, error: BlockStoreError) -> None:
         """Send an error as a call's response."""
@@ -330,12 +380,13 @@ class RpcServerConnection:
             self._is_refused = True  # log only the first refusal on a connection
             log.warning("peer %s: request refused: %s", self.name, describe(error))
         frame = self._wire.encode(RESPONSE, call_id, self._wire.failed(error), 0, 0)
-        self._rpc_socket.send(frame, is_awaited=not self._n_calls)
+        self._rpc_socket.send(frame, is_awaited=not self._calls)
 
-    def settle(self, held_bytes: int) -> None:
+    def settle(self, call: RealCall, held_bytes: int) -> None:
         """Account for a completed call, and resume reading if its payload had paused the connection."""
-        self._n_calls -= 1
+        del self._calls[call]
         if held_bytes:
+            self._listener.gate.release(held_bytes)
             self._rpc_socket.held_bytes -= held_bytes
             self._rpc_socket.unpause()
 
@@ -355,6 +406,7 @@ class RpcServerConnection:
         if secured is not None:
             try:
                 self._authenticate(secured.session.getpeercert(binary_form=True) or b"", None)
+                self._announce_pulses()
             except BlockStoreError as error:
                 self._rpc_socket.refuse(error)
         return secured
@@ -413,25 +465,39 @@ class RpcServerConnection:
                 raise ProtocolViolation("the first frame is not a valid hello")
             self._authenticate(None, message)
             self.respond(prefix.call_id, self._wire.hello_response(message), (), None)
+            self._announce_pulses()
             return
         if prefix.kind != REQUEST:
             raise ProtocolViolation(f"the client sent an unexpected frame of kind {prefix.kind}")
-        if self._n_calls >= listener.calls_max:
+        self._last_call_id = prefix.call_id
+        if len(self._calls) >= listener.calls_max:
             payload.release()
-            self.fail(prefix.call_id, Busy(f"{self._n_calls} requests are in flight on this connection"))
+            self.fail(prefix.call_id, Busy(f"{len(self._calls)} requests are in flight on this connection"))
             return
-        held_bytes = len(payload)
-        self._n_calls += 1
-        self._rpc_socket.held_bytes += held_bytes
-        deadline = listener.clock.now() + prefix.budget_ms / 1000
-        call = RealCall(self, prefix.call_id, peer, message, payload, held_bytes, deadline)
+        if held_bytes := prefix.payload_bytes:
+            self._rpc_socket.held_bytes += held_bytes
+            listener.gate.held_bytes += held_bytes
+        now = listener.clock.now()
+        call = RealCall(
+            self, prefix.call_id, peer, message, payload, held_bytes, now + prefix.budget_ms / 1000, now
+        )
+        self._calls[call] = None
         dispatch_call(listener.handler, call)
 
 
 class RealCall:
     """The `IncomingCall` of a socket connection."""
 
-    __slots__ = ("_call_id", "_connection", "_held_bytes", "deadline", "message", "payload", "peer")
+    __slots__ = (
+        "_connection",
+        "_held_bytes",
+        "call_id",
+        "deadline",
+        "message",
+        "moved_at",
+        "payload",
+        "peer",
+    )
 
     def __init__(
         self,
@@ -442,14 +508,16 @@ class RealCall:
         payload: Payload,
         held_bytes: int,
         deadline: float,
+        now: float,
     ) -> None:
         self._connection: RpcServerConnection | None = connection
-        self._call_id = call_id
+        self.call_id = call_id
         self._held_bytes = held_bytes
         self.peer = peer
         self.message = message
         self.payload = payload
         self.deadline = deadline
+        self.moved_at = now
 
     def respond(
         self, message: Message, payload: Sequence[Buffer] = (), on_sent: Callable[[], None] | None = None
@@ -460,15 +528,15 @@ class RealCall:
             if on_sent is not None:
                 on_sent()
             return
-        connection.settle(self._held_bytes)
-        connection.respond(self._call_id, message, payload, on_sent)
+        connection.settle(self, self._held_bytes)
+        connection.respond(self.call_id, message, payload, on_sent)
 
     def fail(self, error: BlockStoreError) -> None:
         """Send `error` as the response, unless the call has already been answered."""
         connection, self._connection = self._connection, None
         if connection is not None:
-            connection.settle(self._held_bytes)
-            connection.fail(self._call_id, error)
+            connection.settle(self, self._held_bytes)
+            connection.fail(self.call_id, error)
 
 
 serve_rpc = RealListener

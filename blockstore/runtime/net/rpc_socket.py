@@ -7,7 +7,7 @@ directions remain independent.
 
 This module counts queued bytes, and its user decides when to reject more. A server socket `pauses` reading
 while too much is unsent or unanswered. A client socket always reads, so the two cannot deadlock. There are no
-timers: the user calls `find_stall` periodically.
+timers: the user calls `find_stall` or `sweep_calls` periodically.
 """
 
 from __future__ import annotations
@@ -20,12 +20,9 @@ from typing import Final
 import trio
 
 from blockstore.config import (
-    FRAME_BYTES_PER_STALL,
-    FRAME_STALL_SECONDS_MAX,
     RECEIVED_BYTES_PER_CONNECTION_MAX,
     REJECTION_SECONDS_MAX,
     RESPONSE_BYTES_PER_CONNECTION_MAX,
-    SEND_STALL_SECONDS_MAX,
 )
 from blockstore.error_codes import peer_closed
 from blockstore.errors import BlockStoreError, ConnectionLost, ProtocolViolation
@@ -33,8 +30,10 @@ from blockstore.ids import MiB
 from blockstore.metrics import Metric, counter, gauge
 from blockstore.runtime.buffers import BufferPool
 from blockstore.runtime.cycles import drop_tracebacks
-from blockstore.runtime.interfaces import Buffer, FrameCodec
+from blockstore.runtime.interfaces import Buffer, FrameCodec, OnResponse
 from blockstore.runtime.loop.step import current_step
+from blockstore.runtime.net.call_table import CallTable
+from blockstore.runtime.net.flow_monitor import FlowMonitor, describe_send_stall
 from blockstore.runtime.net.frame_reader import FrameReader, OnFrame
 from blockstore.runtime.net.frame_writer import FrameWriter
 from blockstore.runtime.net.socket_errors import translate_socket_error
@@ -59,6 +58,7 @@ class RpcSocket:
         "_is_closing",
         "_is_flush_due",
         "_n_unsent",
+        "_now",
         "_outbox",
         "_parked_reader",
         "_parked_writer",
@@ -67,9 +67,10 @@ class RpcSocket:
         "_refusal",
         "_scope",
         "_sock",
-        "_stall",
         "_step",
+        "flow",
         "held_bytes",
+        "is_gated",
         "reason",
     )  # fmt: skip
 
@@ -81,13 +82,22 @@ class RpcSocket:
         *,
         pauses: bool,
         farewell: Callable[[BlockStoreError], bytes] | None = None,
+        now: Callable[[], float] | None = None,
+        may_receive: Callable[[int], bool] | None = None,
     ) -> None:
-        """Create an unconnected socket. `farewell` encodes the final frame that explains a refusal."""
+        """Create an unconnected socket.
+
+        A server passes `farewell`, which encodes the final frame that explains a refusal, and `may_receive`
+        (see `FrameReader`), which sets `is_gated` if it declines. A client passes its clock.
+        """
+        self.is_gated = False
+        self._now = now
         self.reason: BlockStoreError | None = None
         self.held_bytes = 0  # payload bytes of unanswered requests, maintained by the server
         self._pauses = pauses
         self._closing_frame = farewell
         self._inbox = FrameReader(wire, pool, on_frame)
+        self._inbox.may_receive = may_receive
         self._outbox = FrameWriter()
         self._step = current_step()
         self._sock: Stream | None = None  # set while connected
@@ -99,7 +109,7 @@ class RpcSocket:
         self._reading = trio.CancelScope()
         self._parked_reader: trio.lowlevel.Task | None = None
         self._parked_writer: trio.lowlevel.Task | None = None
-        self._stall = _StallDetector(SEND_STALL_SECONDS_MAX if farewell is None else FRAME_STALL_SECONDS_MAX)
+        self.flow = FlowMonitor(self._inbox, self._outbox)
 
     @property
     def queued_bytes(self) -> int:
@@ -109,6 +119,10 @@ class RpcSocket:
     @property
     def received_bytes(self) -> int:
         return self._inbox.received_total
+
+    @property
+    def is_inside_frame(self) -> bool:
+        return self._inbox.is_inside_frame
 
     @property
     def sent_bytes(self) -> int:
@@ -164,15 +178,17 @@ class RpcSocket:
 
     def find_stall(self, now: float) -> BlockStoreError | None:
         """Return an error if receiving a frame or sending queued data has stalled, and None otherwise."""
-        inbox, outbox = self._inbox, self._outbox
-        message = self._stall.find(
-            now,
-            inbox.received_total,
-            inbox.is_inside_frame and self._parked_reader is None,
-            outbox.sent_total,
-            outbox.queued_total,
-        )
+        if self._sock is None:
+            return None
+        message = self.flow.sample(self._sock, now, is_reading=self._parked_reader is None)
         return self._stall_error(message) if message else None
+
+    def sweep_calls(self, calls: CallTable, now: float) -> list[OnResponse]:
+        """Return the callbacks of a client's expired calls, and close a stalled or useless connection."""
+        expired, reason = self.flow.sweep_calls(calls, self._sock, now)
+        if reason:
+            self.end(ConnectionLost(reason))
+        return expired
 
     def _stall_error(self, message: str) -> BlockStoreError:
         """Return the error for a stall. A stalled client violates the protocol; a server may have crashed."""
@@ -181,7 +197,7 @@ class RpcSocket:
     def _translate_error(self, error: OSError) -> BlockStoreError:
         """Convert a socket error. ETIMEDOUT with unsent data means that the kernel detected a stall first."""
         if error.errno == errno.ETIMEDOUT and self.queued_bytes:
-            return self._stall_error(_send_stall_message(self.queued_bytes))
+            return self._stall_error(describe_send_stall(self.queued_bytes))
         return translate_socket_error(error)
 
     async def run(self, sock: Stream) -> None:
@@ -226,9 +242,11 @@ class RpcSocket:
     async def _receive_frames(self, sock: Stream) -> None:
         """Receive and dispatch frames until the end of the stream. Raise if the stream is invalid."""
         await trio.lowlevel.checkpoint()  # a connection that is already refused must not process any frame
-        inbox = self._inbox
+        inbox, flow, now = self._inbox, self.flow, self._now
         quota = _TICK_BYTES
         while True:
+            if now is not None:
+                flow.heard_at = now()
             try:
                 received = inbox.receive(sock)
             except BlockingIOError:
@@ -284,6 +302,7 @@ class RpcSocket:
         outbox = self._outbox
         return (
             self._refusal is not None
+            or self.is_gated
             or outbox.queued_total - outbox.sent_total > RESPONSE_BYTES_PER_CONNECTION_MAX
             or self.held_bytes > RECEIVED_BYTES_PER_CONNECTION_MAX
         )
@@ -365,36 +384,3 @@ class TrafficCounters:
         yield gauge("lane_queued_bytes", "Bytes waiting to be sent on RPC connections.", queued, side=side)
         yield counter("lane_received_bytes_total", "Bytes received on RPC connections.", received, side=side)
         yield counter("lane_sent_bytes_total", "Bytes sent on RPC connections.", sent, side=side)
-
-
-class _StallDetector:
-    """A detector for stalled transfers.
-
-    `frame_seconds` is how long the peer may pause within a frame. Servers are allowed longer than clients.
-    """
-
-    __slots__ = ("_frame_seconds", "_last_check", "_received", "_receiving_since", "_sending_since", "_sent")
-
-    def __init__(self, frame_seconds: float) -> None:
-        self._frame_seconds = frame_seconds
-        self._last_check = self._receiving_since = self._sending_since = 0.0
-        self._received = self._sent = -1
-
-    def find(self, now: float, received: int, is_receiving: bool, sent: int, queued: int) -> str:
-        """Record progress and return a description of any stall, or an empty string."""
-        # After a long gap, this process itself was paused and has not yet read what arrived.
-        was_paused = now - self._last_check > FRAME_STALL_SECONDS_MAX / 2
-        self._last_check = now
-        if was_paused or not is_receiving or received - self._received >= FRAME_BYTES_PER_STALL:
-            self._receiving_since, self._received = now, received
-        if was_paused or sent == queued or sent != self._sent:
-            self._sending_since, self._sent = now, sent
-        if now - self._receiving_since > self._frame_seconds:
-            return "timed out waiting for the rest of a frame"
-        if now - self._sending_since > SEND_STALL_SECONDS_MAX:
-            return _send_stall_message(queued - sent)
-        return ""
-
-
-def _send_stall_message(waiting_bytes: int) -> str:
-    return f"the peer stopped reading with {waiting_bytes} bytes waiting to be sent"

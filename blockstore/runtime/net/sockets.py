@@ -6,25 +6,30 @@ On failure, these functions raise OSError (including `ssl.SSLError`) and leave n
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 import socket
 import ssl
 import stat
 import struct
+import termios
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from typing import Final
 
-from blockstore.config import REJECTION_SECONDS_MAX, SEND_STALL_SECONDS_MAX
+from blockstore.config import REJECTION_SECONDS_MAX, STALL_SECONDS_MAX
 from blockstore.errors import AddressInUse
 from blockstore.ids import KiB, MiB
 from blockstore.runtime.file_creation import chown_socket
 from blockstore.runtime.loop.lazy_trio import trio
 from blockstore.runtime.net.name_lookup import resolve_host
-from blockstore.runtime.net.tls_stream import TlsStream, socket_of
+from blockstore.runtime.net.tls_stream import Stream, TlsStream, socket_of
 
 UNIX_BUFFER_BYTES: Final = 4 * MiB
 """The default of 208 KiB needs 20 wake-ups for 4 MiB. The kernel may grant less (net.core.wmem_max)."""
+
+UNSENT_BYTES_MAX: Final = 512 * KiB
+"""What TCP may queue beyond the bytes in transit. A request can be withdrawn until the kernel has it."""
 
 _BACKLOG: Final = 1_024
 _SUN_PATH_BYTES_MAX: Final = 107  # unix(7): 108 with the final NUL
@@ -204,10 +209,29 @@ def tune_tcp(sock: socket.socket) -> None:
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     # Detect a dead machine within this time instead of after 15 minutes.
     if hasattr(socket, "TCP_USER_TIMEOUT"):
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(SEND_STALL_SECONDS_MAX * 1000))
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(STALL_SECONDS_MAX * 1000))
+    if hasattr(socket, "TCP_NOTSENT_LOWAT"):
+        with suppress(OSError):  # Some sandboxes lack it.
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
     if hasattr(socket, "TCP_KEEPIDLE"):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 10)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+
+
+def allow_backpressure(stream: Stream) -> None:
+    """Let the peer stop reading for any time, after which TCP_USER_TIMEOUT would end the connection."""
+    sock = socket_of(stream)
+    if sock.family != socket.AF_UNIX and hasattr(socket, "TCP_USER_TIMEOUT"):
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
+
+
+def unacknowledged_bytes(stream: Stream) -> int:
+    """Return the length of the kernel's TCP send queue (SIOCOUTQ in tcp(7)), or 0 if it is unknown."""
+    sock = socket_of(stream)
+    if sock.family != socket.AF_UNIX:
+        with suppress(OSError, ValueError):
+            return int(struct.unpack("i", fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4)))[0])
+    return 0
 
 
 def tune_unix(sock: socket.socket) -> None:

@@ -32,7 +32,7 @@ class TlsStream:
 
     __slots__ = (
         "_error", "_incoming", "_is_closed_by_peer", "_is_established", "_outgoing", "_scratch", "_tls",
-        "_unsent", "_was_short", "sock",
+        "_unsent", "_was_short", "received_total", "sock",
     )  # fmt: skip
 
     def __init__(
@@ -45,6 +45,7 @@ class TlsStream:
     ) -> None:
         """Take ownership of `sock`. `server_name` is used only if the context checks host names."""
         self.sock = sock
+        self.received_total = 0  # bytes of ciphertext
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         try:
             self._tls = context.wrap_bio(
@@ -174,6 +175,7 @@ class TlsStream:
         """Receive ciphertext once, and return the byte count, or 0 at the end of the stream."""
         scratch = self._scratch
         count = self.sock.recv_into(scratch)
+        self.received_total += count
         self._incoming.write(scratch[:count])
         self._was_short = count < scratch.nbytes
         if not self._was_short and count < _RECEIVE_BYTES_MAX:

@@ -19,9 +19,12 @@ import trio
 
 from blockstore.chunk.reader_driver import ChunkReader, ValueRange
 from blockstore.codec.messages import Extent
-from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError
 from blockstore.ids import DiskId
+from blockstore.runtime.deadlines import (
+    Deadline,
+    SoftDeadline,
+)
 from blockstore.runtime.interfaces import Clock
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.lsm.block_cache import BlockCache, HeldBlocks
@@ -34,7 +37,7 @@ OBSOLETE_CHECK_SECONDS = 0.25
 """How long a fetch waits for unresponsive nodes after its run has been replaced."""
 
 
-async def read_blocks(reader: ChunkReader, ranges: Sequence[BlockRange], deadline: float) -> list[bytes]:
+async def read_blocks(reader: ChunkReader, ranges: Sequence[BlockRange], deadline: Deadline) -> list[bytes]:
     """Return the raw bytes of each block range."""
     requests: list[ValueRange] = []
     for run, first, last in ranges:
@@ -43,7 +46,7 @@ async def read_blocks(reader: ChunkReader, ranges: Sequence[BlockRange], deadlin
     return await reader.read_many(requests, deadline)
 
 
-async def fetch_blocks(reader: ChunkReader, ranges: Sequence[BlockRange], deadline: float) -> HeldBlocks:
+async def fetch_blocks(reader: ChunkReader, ranges: Sequence[BlockRange], deadline: Deadline) -> HeldBlocks:
     """Fetch the blocks into the cache and return their bodies.
 
     If compaction replaces one of the runs, the result may be empty. The caller repeats its operation, which
@@ -77,7 +80,7 @@ async def with_blocks(reader: ChunkReader, clock: Clock, cache: BlockCache, work
             with cache.holding(held):
                 return work()
         except BlocksMissing as missing:
-            held |= await fetch_blocks(reader, missing.ranges, clock.now() + OPERATION_SECONDS)
+            held |= await fetch_blocks(reader, missing.ranges, SoftDeadline(clock.now()))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -90,6 +93,8 @@ class _FetchRequest:
 class RunBlockFetcher:
     def __init__(self, world: OwnerServices) -> None:
         self.n_fetched = 0
+        self.deadline = SoftDeadline(world.clock.now())
+        """The deadline of the latest remote fetch, which shows its progress."""
         self._services = world
         self._own_disks = world.local_disks()
         self._waiting: list[_FetchRequest] = []
@@ -162,7 +167,7 @@ class RunBlockFetcher:
     async def _fetch_batch(self, served: Sequence[_FetchRequest]) -> BlockStoreError | None:
         """Fetch the blocks for all waiters in `served`. Return the error, or None on success."""
         ranges = list(dict.fromkeys(block_range for waiting in served for block_range in waiting.ranges))
-        deadline = self._services.clock.now() + OPERATION_SECONDS
+        self.deadline = deadline = SoftDeadline(self._services.clock.now())
         bodies: HeldBlocks = {}
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_cancel_when_obsolete, ranges, nursery.cancel_scope)

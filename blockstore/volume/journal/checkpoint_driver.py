@@ -15,10 +15,12 @@ import trio
 from blockstore.chunk.client import DataWriter
 from blockstore.codec.files.run_file import Anchor, CheckpointRoot, RunInfo, encode_root
 from blockstore.codec.messages import Extent, Placement
-from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import Busy
 from blockstore.ids import ChunkId, DiskId, KiB, MiB
 from blockstore.placement.policy import Policy
+from blockstore.runtime.deadlines import (
+    SoftDeadline,
+)
 from blockstore.runtime.loop.slices import Sliced, for_each_slice, run_sliced
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.journal.block_fetcher import read_blocks
@@ -387,7 +389,7 @@ class ExtentWriter:
         """Write the first `n_bytes` of the buffer and record their extents."""
         data = bytes(self._buffer[:n_bytes])
         del self._buffer[:n_bytes]
-        deadline = self._services.clock.now() + OPERATION_SECONDS
+        deadline = SoftDeadline(self._services.clock.now())
         self._extents += await self._writer.write(data, deadline, self._piece_bytes)
 
 
@@ -404,7 +406,7 @@ class _MergeInput:
         if not self._bodies and self._next_block < self._run.n_blocks:
             first, last = self._next_block, self._run.n_ahead(self._next_block, READ_BYTES)
             blocks = [BlockRange(self._run, first, last)]
-            (data,) = await read_blocks(world.reader, blocks, world.clock.now() + OPERATION_SECONDS)
+            (data,) = await read_blocks(world.reader, blocks, SoftDeadline(world.clock.now()))
             self._bodies.extend(self._run.bodies(first, last, memoryview(data)))
             self._next_block = last
         return [entry for body in self._take() for entry in self._run.entries_in(body)]

@@ -6,8 +6,9 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 import trio
@@ -25,11 +26,20 @@ from blockstore.codec.messages import (
     RepairFragment,
 )
 from blockstore.codec.wire.general_messages import check_response
-from blockstore.config import ATTEMPT_SECONDS, CHUNK_BYTES_MAX, NODE_LEASE_SECONDS, OPERATION_SECONDS
+from blockstore.config import (
+    ATTEMPT_SECONDS,
+    CHUNK_BYTES_MAX,
+    NODE_LEASE_SECONDS,
+    OPERATION_SECONDS,
+)
 from blockstore.control.transactions.decommission import LOST
 from blockstore.errors import BlockStoreError, Busy, StaleEpoch, Unavailable, kind_words
 from blockstore.ids import ChunkId, DiskId, MiB, NodeId
 from blockstore.placement.policy import Policy
+from blockstore.runtime.deadlines import (
+    Attempt,
+    SoftDeadline,
+)
 from blockstore.runtime.interfaces import Address, RpcResponse
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.journal.control_record import ControlRecordWriter, Deposed
@@ -45,7 +55,7 @@ GATHER_SECONDS = 0.2
 RETRY_SECONDS_MIN, RETRY_SECONDS_MAX = 0.05, 0.25
 VERIFY_WINDOW_BYTES = MiB
 COPY_BYTES_PER_SECOND_MIN = 4 * MiB
-"""A disk that copies a tail more slowly than this is skipped."""
+"""A node that reports no progress has time to copy a tail at this rate, before it is skipped."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,10 +82,17 @@ class TakeoverWait:
     is_loss_accepted: bool = False
     credential: str = ""
     """The credential that accepted the loss."""
+    step: SoftDeadline = field(default_factory=lambda: SoftDeadline(0.0))
+    """The deadline of the latest transfer, which shows the waiting clients the takeover's progress."""
     accepted: Shortfall | None = None
     """The loss that was accepted after an earlier takeover had failed."""
     shortfall: Shortfall | None = None
     """The reason why this takeover has failed, if the operator can accept it."""
+
+    def begin_step(self, now: float) -> SoftDeadline:
+        """Return the deadline of the takeover's next transfer."""
+        self.step = SoftDeadline(now)
+        return self.step
 
     def accepts(self, shortfall: Shortfall) -> bool:
         """Return True if the operator's decision covers the loss."""
@@ -127,9 +144,9 @@ async def fence_journal(
                 _warn_of_risk(world, record, tails)
                 return tails
             if isinstance(step, VerifyTail):
-                tails.on_verified(step, is_intact=await _verify(world, step))
+                tails.on_verified(step, is_intact=await _verify(world, step, wait))
             else:
-                tails.on_copied(step, is_complete=await _copy(world, record, step))
+                tails.on_copied(step, is_complete=await _copy(world, record, step, wait))
         wait.has_usable_copies = tails.has_usable_copies
         wait.lacks_writes, wait.has_begun = tails.lacks_writes, True
         _report_wait(record, wait, tuple(sorted(set(map(views.node_of_disk, tails.blocking_disks())))))
@@ -173,14 +190,15 @@ def _warn_of_risk(world: OwnerServices, record: VolumeRecord, tails: JournalTail
 async def _fence_round(world: OwnerServices, record: VolumeRecord, fencing: FenceResponses) -> None:
     """Send one fence request to every node that has not responded yet."""
     flight = world.caller.call_group()
-    deadline = world.clock.now() + ATTEMPT_SECONDS
     pending: set[NodeId] = set()
     for node, chunks in fencing.pending_nodes().items():
         address = world.nodes.address_of_node(node)
         if address is not None:
-            flight.start(node, address, Fence(record.volume, record.epoch, chunks), (), deadline)
+            flight.start(
+                node, address, Fence(record.volume, record.epoch, chunks), (), Attempt(world.clock.now())
+            )
             pending.add(node)
-    until = deadline
+    until = math.inf
     while pending:
         outcome = await flight.next(until)
         if outcome is None:
@@ -238,12 +256,14 @@ def _address_of(world: OwnerServices, disk: DiskId) -> Address:
     return address
 
 
-async def _verify(world: OwnerServices, step: VerifyTail) -> bool:
+async def _verify(world: OwnerServices, step: VerifyTail, wait: TakeoverWait) -> bool:
     """Return True if the member's node can read and verify the range. Raise if it does not respond."""
     for start in range(step.start, step.end, VERIFY_WINDOW_BYTES):
         length = min(VERIFY_WINDOW_BYTES, step.end - start)
         message = ReadFragments((FragmentRange(step.disk, step.chunk, start, length),))
-        response = await _call_while_live(world, step.disk, message, world.clock.now() + OPERATION_SECONDS)
+        now = world.clock.now()
+        attempt = Attempt(now, wait.begin_step(now), OPERATION_SECONDS)
+        response = await _call_while_live(world, step.disk, message, attempt)
         response.payload.release()
         for failed in check_response(message, response.message).failed.values():
             error = failed.to_error()
@@ -254,22 +274,24 @@ async def _verify(world: OwnerServices, step: VerifyTail) -> bool:
     return True
 
 
-async def _copy(world: OwnerServices, record: VolumeRecord, step: CopyTail) -> bool:
+async def _copy(world: OwnerServices, record: VolumeRecord, step: CopyTail, wait: TakeoverWait) -> bool:
     """Have a disk copy the tail, and return True if the copy is durable."""
     spec = FragmentSpec(step.shard_index, 1, len(step.sources) - 1, CHUNK_BYTES_MAX)
     message = RepairFragment(
         step.disk, step.chunk, record.epoch, spec, step.length, step.sources,
         is_urgent=True, discard_existing=True, is_atomic=True,
     )  # fmt: skip
-    deadline = world.clock.now() + 2 * ATTEMPT_SECONDS + step.length / COPY_BYTES_PER_SECOND_MIN
+    seconds = 2 * ATTEMPT_SECONDS + step.length / COPY_BYTES_PER_SECOND_MIN
+    wait.step = deadline = SoftDeadline(world.clock.now(), seconds)
     while True:
         try:
-            (await _call_while_live(world, step.disk, message, deadline)).payload.release()
+            attempt = Attempt(world.clock.now(), deadline, seconds)
+            (await _call_while_live(world, step.disk, message, attempt)).payload.release()
         except StaleEpoch:
             raise Deposed from None
         except BlockStoreError as error:
-            if isinstance(error, Busy) and world.clock.now() < deadline:  # It copies other volumes' tails.
-                await trio.sleep(RETRY_SECONDS_MIN)
+            if isinstance(error, Busy) and world.clock.now() < float(deadline):
+                await trio.sleep(RETRY_SECONDS_MIN)  # It copies other volumes' tails.
                 continue
             log.warning("journal_tail_not_copied chunk=%s disk=%d why=%s", step.chunk, step.disk, error)
             return False
@@ -278,7 +300,7 @@ async def _copy(world: OwnerServices, record: VolumeRecord, step: CopyTail) -> b
 
 
 async def _call_while_live(
-    world: OwnerServices, disk: DiskId, message: ReadFragments | RepairFragment, deadline: float
+    world: OwnerServices, disk: DiskId, message: ReadFragments | RepairFragment, deadline: Attempt
 ) -> RpcResponse:
     """Call the disk's node, and give up before the deadline if the node has stopped sending heartbeats."""
     node, flight = world.control.views.node_of_disk(disk), world.caller.call_group()

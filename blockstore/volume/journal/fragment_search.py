@@ -10,9 +10,11 @@ from collections.abc import Collection, Mapping
 
 from blockstore.codec.messages import FindFragments, FragmentState, Placement
 from blockstore.codec.wire.general_messages import check_response
-from blockstore.config import ATTEMPT_SECONDS
 from blockstore.errors import BlockStoreError
 from blockstore.ids import ChunkId, DiskId
+from blockstore.runtime.deadlines import (
+    Attempt,
+)
 from blockstore.volume.chunks.inventory import find_moved_fragments
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.chunks.table import with_disk
@@ -32,7 +34,7 @@ async def find_fragments(
         if address is None or not world.control.is_live(node.node):
             continue
         try:
-            response = await world.caller.call(address, message, (), world.clock.now() + ATTEMPT_SECONDS)
+            response = await world.caller.call(address, message, (), Attempt(world.clock.now()))
         except BlockStoreError:
             continue
         response.payload.release()

@@ -210,6 +210,10 @@ class OwnerCore:
         if keys is not None:
             self.state.map.unpin(keys)
 
+    def is_pending(self, request: RequestId) -> bool:
+        """Return True if the request awaits its result."""
+        return request in self._pending
+
     def _forget_in_flight(self, session: SessionId) -> None:
         """Decrement the session's count of in-flight requests."""
         left = self._in_flight[session] - 1

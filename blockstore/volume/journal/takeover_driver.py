@@ -20,11 +20,16 @@ from blockstore.codec.files.control_record import AuditRecord, JournalChunk, Vol
 from blockstore.codec.files.manifest_slices import decode_manifest_sliced
 from blockstore.codec.files.run_file import CheckpointRoot, IndexReader, RunInfo, decode_root
 from blockstore.codec.messages import SealFragment
-from blockstore.config import ATTEMPT_SECONDS, OPERATION_SECONDS
+from blockstore.config import (
+    ATTEMPT_SECONDS,
+)
 from blockstore.control.state import audit_trail
 from blockstore.control.transactions.deleted_parents import is_deleted_parent
 from blockstore.errors import BlockStoreError, Corrupt, QuorumLost
 from blockstore.ids import ChunkId, DiskId, MiB
+from blockstore.runtime.deadlines import (
+    Deadline,
+)
 from blockstore.runtime.interfaces import RpcResponse
 from blockstore.runtime.loop.slices import run_sliced
 from blockstore.volume.chunks.node_services import OwnerServices
@@ -87,10 +92,10 @@ async def take_over(
     state = VolumeState(record.volume, VersionedMap(cache=BlockCache(share_with=world.blocks)))
     runs: tuple[RunInfo, ...] = ()
     if root is not None:
-        root, runs = await _load_checkpoint(world, state, root)
+        root, runs = await _load_checkpoint(world, state, root, wait)
     replay = JournalReplay(state, journal, root)
     try:
-        await _replay(world, replay)
+        await _replay(world, replay, wait)
     except Corrupt:
         window, last = replay.next_window(), find_last_written(journal)
         if window is not None and last is not None and window.extent.chunk == last.chunk:
@@ -216,15 +221,15 @@ def seal_members(
 
 
 async def _load_checkpoint(
-    world: OwnerServices, state: VolumeState, root: CheckpointRoot
+    world: OwnerServices, state: VolumeState, root: CheckpointRoot, wait: TakeoverWait
 ) -> tuple[CheckpointRoot, tuple[RunInfo, ...]]:
     """Load the checkpoint into `state`, and return its root and runs with their current placements."""
 
     async def read_head(root: CheckpointRoot) -> memoryview:
-        return await _read_tail(world.reader, root, 0, lambda: world.clock.now() + OPERATION_SECONDS)
+        return await _read_tail(world.reader, root, 0, lambda: wait.begin_step(world.clock.now()))
 
     async def read_index(run: RunInfo) -> SortedRun:
-        deadline = world.clock.now() + OPERATION_SECONDS
+        deadline = wait.begin_step(world.clock.now())
         return await load_run(world.reader, state, run, deadline, trio.lowlevel.checkpoint)
 
     root, data = await _read_or_relocate(world, root, read_head)
@@ -257,7 +262,7 @@ async def load_run(
     reader: ChunkReader,
     state: VolumeState,
     info: RunInfo,
-    deadline: float,
+    deadline: Deadline,
     let_others_run: Callable[[], Awaitable[None]],
 ) -> SortedRun:
     """Load a run by reading only its index, which is about 7 % of its size."""
@@ -269,7 +274,7 @@ async def load_run(
 
 
 async def _read_tail(
-    reader: ChunkReader, target: CheckpointRoot | RunInfo, start: int, deadline: Callable[[], float]
+    reader: ChunkReader, target: CheckpointRoot | RunInfo, start: int, deadline: Callable[[], Deadline]
 ) -> memoryview:
     """Read a head or run from `start` to its end, in windows that each take one short step to verify."""
     extents, placements = target.extents, target.placements
@@ -282,10 +287,10 @@ async def _read_tail(
     return memoryview(data)
 
 
-async def _replay(world: OwnerServices, replay: JournalReplay) -> None:
+async def _replay(world: OwnerServices, replay: JournalReplay, wait: TakeoverWait) -> None:
     """Read and replay the journal window by window, fetching index blocks as needed."""
     while (window := replay.next_window()) is not None:
-        deadline = world.clock.now() + OPERATION_SECONDS
+        deadline = wait.begin_step(world.clock.now())
         try:
             data = await world.reader.read(
                 (window.extent,), window.placements, window.start, window.end, deadline
@@ -297,7 +302,7 @@ async def _replay(world: OwnerServices, replay: JournalReplay) -> None:
             if missing is None:
                 await trio.lowlevel.checkpoint()
             else:
-                deadline = world.clock.now() + OPERATION_SECONDS
+                deadline = wait.begin_step(world.clock.now())
                 try:
                     replay.pinned_blocks |= await fetch_blocks(world.reader, missing.ranges, deadline)
                 except QuorumLost:

@@ -49,7 +49,10 @@ from blockstore.codec.files.journal_record import (
     total_replay_cost,
 )
 from blockstore.codec.messages import Extent, Placement, condition_keys
-from blockstore.config import JOURNAL_BATCH_BYTES_MAX, JOURNAL_BATCHES_IN_FLIGHT
+from blockstore.config import (
+    JOURNAL_BATCH_BYTES_MAX,
+    JOURNAL_BATCHES_IN_FLIGHT,
+)
 from blockstore.errors import BlockStoreError, FragmentFull, StaleEpoch
 from blockstore.ids import ChunkId, DiskId, RequestId, SessionId
 from blockstore.volume.chunks.table import OPEN
@@ -345,12 +348,6 @@ class Journal:
         writer.on_failure(shard_index)
         self._end_chunk()
         return True
-
-    def late_members(self, now: float) -> list[tuple[int, DiskId]]:
-        """Return the shard index and disk of each member whose acknowledgement is overdue."""
-        if self.writer is None or self.phase is JournalPhase.WAITING:
-            return []
-        return self.writer.late(now)
 
 
 def _extents_of(record: JournalRecord) -> Iterable[Extent]:

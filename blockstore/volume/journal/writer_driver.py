@@ -2,8 +2,8 @@
 
 `writer.py` makes the decisions. Switching chunks costs one control plane commit, because the first append
 creates the fragments. When a member fails, writers stall for that commit plus the detection time, which is
-zero for a broken connection. An unresponsive member is replaced as soon as its node counts as down, and after
-`MEMBER_LATE_SECONDS` at the latest.
+zero for a broken connection. An unresponsive member is replaced as soon as its node counts as down, or when
+`chunk/lateness.py` finds it stalled.
 
 A chunk is opened only when there is something to write. If one ends while the journal is idle, its length is
 committed to the control plane without a successor, and the journal is *closed*.
@@ -15,14 +15,20 @@ small chunks that the nodes allocate from their reserve.
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Collection
 
 import trio
 
 from blockstore.backoff import backoff_delay
+from blockstore.chunk.lateness import MemberLateness
 from blockstore.chunk.writer import ChunkWriter
 from blockstore.codec.messages import AppendFragment, FragmentAppended
-from blockstore.config import CHUNK_BYTES_MAX, MEMBER_LATE_SECONDS, RESERVE_JOURNAL_BYTES
+from blockstore.config import (
+    CHUNK_BYTES_MAX,
+    MEMBER_LATE_SECONDS,
+    RESERVE_JOURNAL_BYTES,
+)
 from blockstore.control.state.group_table import tables_due
 from blockstore.control.transactions.deleted_parents import is_deleted_parent
 from blockstore.errors import (
@@ -80,8 +86,6 @@ DEGRADED_SECONDS_MAX = 60.0
 
 The chunk is then sealed, and repair adds the replica in the background.
 """
-APPEND_SECONDS = 10 * MEMBER_LATE_SECONDS
-"""Deadline of an append. The sweep detects late members much earlier."""
 
 
 class JournalDriver:
@@ -100,6 +104,8 @@ class JournalDriver:
         self._allocator = tenure.core.allocator
         self._own_disks = tenure.services.local_disks()
         self._context = tenure
+        self._lateness = MemberLateness(tenure.services.nodes.distance)
+        self._committed_at = -math.inf
         self._refused_space = float("-inf")  # When a member last reported NoSpace.
         self._is_repeatedly_full = False  # NoSpace twice in a row: back off, as each attempt costs a commit.
         self._pump_task: trio.lowlevel.Task | None = None
@@ -193,6 +199,12 @@ class JournalDriver:
         """Whether there is nothing to write and the control plane lists no open chunk."""
         return not self._may_be_open and not self._needs_chunk()
 
+    @property
+    def moved_at(self) -> float:
+        """When a batch was last committed, or an append last made progress."""
+        writer = self.core.writer
+        return self._committed_at if writer is None else max(self._committed_at, writer.moved_at)
+
     def _needs_chunk(self) -> bool:
         return self._is_wanted or not self.core.is_idle or self._control_record.holds_journal
 
@@ -273,12 +285,12 @@ class JournalDriver:
             self._services.network.channel(address).post(
                 message,
                 (append.header, append.body),
-                now + APPEND_SECONDS,
-                self._on_answer(writer, shard_index, disk),
+                writer.new_attempt(shard_index),
+                self._on_answer(writer, shard_index, disk, now),
             )
 
     def _on_answer(
-        self, writer: ChunkWriter, shard_index: int, disk: DiskId
+        self, writer: ChunkWriter, shard_index: int, disk: DiskId, sent_at: float
     ) -> Callable[[RpcResponse | BlockStoreError], None]:
         """Return the callback that handles one member's response to an append."""
 
@@ -289,7 +301,10 @@ class JournalDriver:
                 return
             outcome.payload.release()
             assert isinstance(outcome.message, FragmentAppended)
+            now = self._services.clock.now()
+            self._lateness.on_ack(disk, sent_at, now)
             for committed in self.core.on_ack(writer, shard_index, outcome.message.length):
+                self._committed_at = now
                 self._n_open_attempts = 0
                 self.has_begun.set()
                 self._services.floors.on_acknowledged(writer)
@@ -352,7 +367,10 @@ class JournalDriver:
             writer = self.core.writer
             if writer is None or now - before > pause + STALL_SECONDS:
                 continue  # This process stalled, so acknowledgments may still be unread.
-            late = self.core.late_members(now) or self._awaited_down_members(writer, now)
+            is_open = self.core.phase is not JournalPhase.WAITING
+            late = (is_open and self._lateness.find_stalled(writer, now)) or self._awaited_down_members(
+                writer, now
+            )
             if late:
                 self._members_failed(
                     writer, late, Unavailable("the disk did not acknowledge the write in time")

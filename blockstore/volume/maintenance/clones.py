@@ -124,6 +124,7 @@ class CloneManager:
             assert isinstance(result, WriteResponse)
             anchor = result.sequence
             root = await self._checkpointer.write_base(self._state.anchors[anchor], self._checkpoint)
+            deadline = self._services.clock.now() + OPERATION_SECONDS  # Writing the base can take any time.
             await self._commit(request, op, anchor, lineage, root, deadline)
         finally:
             self._creating_since = None

@@ -31,9 +31,11 @@ from blockstore.codec.messages import (
     Placement,
 )
 from blockstore.codec.wire.general_messages import Request, check_response
-from blockstore.config import ATTEMPT_SECONDS
 from blockstore.errors import BlockStoreError, Unavailable, kind_words
 from blockstore.ids import ChunkId, DiskId, VolumeId
+from blockstore.runtime.deadlines import (
+    Attempt,
+)
 from blockstore.runtime.loop.slices import Sliced, for_each_slice, run_sliced
 from blockstore.volume.chunks.chunk_map import ChunkMap
 from blockstore.volume.chunks.inventory import DiskInventory, find_moved_fragments, is_stray
@@ -429,7 +431,7 @@ class DiskExaminer:
                 f"Cannot check disk {disk} because the address of its node is unknown. The node may have "
                 "been removed."
             )
-        response = await world.caller.call(address, message, (), world.clock.now() + ATTEMPT_SECONDS)
+        response = await world.caller.call(address, message, (), Attempt(world.clock.now()))
         response.payload.release()
         return check_response(message, response.message)
 

@@ -15,9 +15,14 @@ import trio
 from blockstore.chunk.client import DataWriter
 from blockstore.codec.feature_level import LEVEL_WITH_PARTIAL_MOVES
 from blockstore.codec.messages import Extent
-from blockstore.config import APPEND_BYTES_MAX, OPERATION_SECONDS
+from blockstore.config import (
+    APPEND_BYTES_MAX,
+)
 from blockstore.errors import BlockStoreError, Busy
 from blockstore.ids import ChunkId
+from blockstore.runtime.deadlines import (
+    SoftDeadline,
+)
 from blockstore.volume.chunks.entry import PACKED
 from blockstore.volume.journal.block_fetcher import with_blocks
 from blockstore.volume.journal.owner_context import OwnerContext
@@ -211,11 +216,11 @@ class ValuePacker:
         requests = [
             (extents, placements, 0, sum(extent.length for extent in extents)) for extents in extent_lists
         ]
-        return await self._services.reader.read_many(requests, self._services.clock.now() + OPERATION_SECONDS)
+        return await self._services.reader.read_many(requests, SoftDeadline(self._services.clock.now()))
 
     async def _write(self, data: bytes) -> tuple[Extent, ...]:
         """Write the data, remember the chunks used, and return the extents."""
-        extents = await self._writer.write(data, self._services.clock.now() + OPERATION_SECONDS)
+        extents = await self._writer.write(data, SoftDeadline(self._services.clock.now()))
         self._written |= {extent.chunk for extent in extents}
         open_chunks = self._state.chunks.open_chunks(PACKED)
         self.open_bytes = {

@@ -18,9 +18,15 @@ import trio
 
 from blockstore.codec.messages import CompareFragments
 from blockstore.codec.wire.general_messages import check_response
-from blockstore.config import OPERATION_SECONDS, SCRUB_SECONDS
+from blockstore.config import (
+    OPERATION_SECONDS,
+    SCRUB_SECONDS,
+)
 from blockstore.errors import BlockStoreError
 from blockstore.ids import ChunkId, MiB
+from blockstore.runtime.deadlines import (
+    Attempt,
+)
 from blockstore.volume.chunks.disk_selection import NO_DISK
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.chunks.repair import RepairPlanner
@@ -76,7 +82,8 @@ class ParityCheckTask:
             return
         message = CompareFragments(chunk, placement.k, placement.m, entry.length, placement.disks)
         try:
-            response = await world.caller.call(address, message, (), world.clock.now() + OPERATION_SECONDS)
+            attempt = Attempt(world.clock.now(), seconds=OPERATION_SECONDS)
+            response = await world.caller.call(address, message, (), attempt)
         except BlockStoreError as error:
             log.info("fragment_comparison_failed chunk=%s why=%s", chunk, error)
             return

@@ -33,6 +33,11 @@ from blockstore.placement.replacement import choose_replacement
 from blockstore.placement.spread import MachineSpread, spreads_over_machines
 from blockstore.placement.topology import Topology, TopologyDisk
 from blockstore.runtime.cycles import weak_callback
+from blockstore.runtime.deadlines import (
+    Attempt,
+    Deadline,
+    SoftDeadline,
+)
 from blockstore.runtime.interfaces import Address
 from blockstore.runtime.loop.slices import run_sliced
 from blockstore.volume.chunks.class_rules import ClassRules
@@ -65,7 +70,7 @@ TASKS_SKIPPED_MAX = 64
 After a disk loss, most wait for the same target.
 """
 REPAIR_SECONDS = 120.0
-"""Deadline for one attempt, enough for 64 MiB on a busy disk. A repeated request resumes the work."""
+"""How long a repair may report no progress. A repeated request resumes the work."""
 RESEND_SECONDS = 10.0
 PAUSE_SECONDS = 5.0
 """How long a disk gets no repairs after it has rejected or failed one."""
@@ -516,7 +521,7 @@ class RepairDriver:
             message = RepairFragment(
                 disk, task.chunk, self._owner.epoch, spec, length, sources, task.is_urgent, is_inconsistent
             )
-            await self._request_until_done(address, message, began + REPAIR_SECONDS)
+            await self._request_until_done(address, message, SoftDeadline(began, REPAIR_SECONDS))
             if disk != task.disk:
                 await self._record(((task.chunk, task.shard_index, disk),))
             if task.disk and (disk != task.disk or world.control.n_damaged(disk)):
@@ -533,15 +538,17 @@ class RepairDriver:
             self.core.on_ended(task, is_repaired=is_whole)
             self._ended.set()
 
-    async def _request_until_done(self, address: Address, message: RepairFragment, deadline: float) -> None:
+    async def _request_until_done(
+        self, address: Address, message: RepairFragment, deadline: Deadline
+    ) -> None:
         """Resend the request until it is answered. The node treats duplicates as the same repair."""
         world = self._services
         while True:
-            until = min(world.clock.now() + RESEND_SECONDS, deadline)
+            attempt = Attempt(world.clock.now(), deadline, RESEND_SECONDS)
             try:
-                response = await world.caller.call(address, message, (), until)
+                response = await world.caller.call(address, message, (), attempt)
             except DeadlineExceeded:
-                if until == deadline:
+                if world.clock.now() >= float(deadline):
                     raise
             else:
                 response.payload.release()

@@ -7,6 +7,7 @@ when this node stops. Takeovers are paced, except those that a request is waitin
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -246,6 +247,13 @@ class VolumeHost:
         else:
             call.fail(NotOwner(message.volume, record.owner, record.epoch))
         return True
+
+    def find_progress(self, message: VolumeCall) -> float:
+        """Return when the work for a pending call, which includes the takeover, last advanced."""
+        owned = self._owned.get(message.volume)
+        if owned is None or (owner := owned.owner) is None:
+            return -math.inf
+        return owner.wait.step.moved_at if owner.serving is None else owner.serving.find_progress(message)
 
     def _accept_loss(self, call: IncomingCall, owned: _OwnedVolume, shortfall: Shortfall) -> None:
         """Start a takeover that gives up the writes which the last one found missing."""

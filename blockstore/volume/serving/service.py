@@ -422,6 +422,15 @@ class VolumeService:
 
     # --- requests
 
+    def find_progress(self, message: VolumeCall) -> float:
+        """Return when the transfers for which a pending call may wait last advanced."""
+        times = [self._blocks.deadline.moved_at]
+        if self.core.is_pending(message.request):
+            times.append(self.journal.moved_at)
+            if isinstance(message.op, SnapshotClone):
+                times += [writer.window.moved_at for writer in self._own_writers]
+        return max(times)
+
     def must_wait(self, message: VolumeCall) -> bool:
         """Return True if the call must be queued. `serve_waiting` is called when it can proceed."""
         now = self._called_at = self._services.clock.now()

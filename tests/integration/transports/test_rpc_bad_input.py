@@ -24,9 +24,9 @@ from fastcrc import crc32
 from blockstore.codec.frame import PREFIX_BYTES, FrameWire
 from blockstore.codec.messages import Failed, FetchEvents, Hello, Ok, Ping
 from blockstore.config import (
-    FRAME_STALL_SECONDS_MAX,
     HANDSHAKE_SECONDS_MAX,
     OPENING_SECONDS_MAX,
+    STALL_CHECK_SECONDS,
 )
 from blockstore.error_codes import ErrorCode, code_of, describe
 from blockstore.errors import BlockStoreError, Busy, ConnectionLost, PermissionDenied
@@ -308,7 +308,7 @@ async def test_kernel_send_timeout_is_logged_as_stopped_reading(
             await stream.send_all(GREETING + WIRE.encode(REQUEST, 1, FetchEvents(0, 0.0), 0, 30_000) * 100)
             with trio.fail_after(LIMIT_SECONDS), next_line() as noted:
                 while not noted.is_set():
-                    time.sleep(FRAME_STALL_SECONDS_MAX / 2 + 0.1)  # noqa: ASYNC251  # so this process stands still
+                    time.sleep(4 * STALL_CHECK_SECONDS + 0.1)  # noqa: ASYNC251  # so this process stands still
                     await trio.sleep(0.1)
         [line] = warnings_of(caplog)
         assert "stopped reading" in line

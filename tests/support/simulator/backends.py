@@ -17,6 +17,7 @@ from blockstore.runtime.interfaces import (
     Address,
     Clock,
     DiskIo,
+    FindProgress,
     Handler,
     Listener,
     Network,
@@ -90,10 +91,12 @@ class SimBackend:
         return ()
 
     @asynccontextmanager
-    async def listen(self, handler: Handler, admission: AuthCallbacks) -> AsyncGenerator[Listener]:
+    async def listen(
+        self, handler: Handler, admission: AuthCallbacks, find_progress: FindProgress
+    ) -> AsyncGenerator[Listener]:
         if self._network is None:
             raise AlreadyExists("the network is opened before anybody listens")
-        listener = self._network.attach(self.address, handler, self._me)
+        listener = self._network.attach(self.address, handler, self._me, find_progress)
         try:
             yield listener
         finally:

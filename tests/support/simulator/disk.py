@@ -64,6 +64,7 @@ class _Job(NamedTuple):
     work: Callable[[], None]
     takes_time: bool
     times: LatencySamples | None
+    n_bytes: int = 0
 
     @property
     def is_metadata(self) -> bool:
@@ -93,6 +94,9 @@ class SimDisk:
         self.latency_seconds = latency_seconds
         self.more_seconds = 0.0
         """Extra latency of every access."""
+        self.bytes_per_second = 0.0
+        """The rate of queued reads and writes, or 0 if their size does not matter."""
+        self.transferred_bytes = 0
         self._files: dict[str, SimFileContent] = {}
         self._removed: dict[str, SimFileContent] = {}  # Removals that are not durable yet.
         self._faults: list[_Fault] = []
@@ -299,12 +303,17 @@ class SimDisk:
             self.step()
 
     def enqueue(
-        self, work: Callable[[], None], takes_time: bool = True, times: LatencySamples | None = None
+        self,
+        work: Callable[[], None],
+        takes_time: bool = True,
+        times: LatencySamples | None = None,
+        n_bytes: int = 0,
     ) -> None:
         """Queue an operation. Its duration is recorded in `times`, if given."""
         if self.is_off:
             return
-        job = _Job(work, takes_time, times)
+        job = _Job(work, takes_time, times, n_bytes)
+        self.transferred_bytes += n_bytes
         if self.more_seconds and not job.is_metadata:
             self._jobs.insert(self._find_data_turn(), job)
         else:
@@ -334,6 +343,8 @@ class SimDisk:
             takes_time = any(job.takes_time for job in self._jobs)
             self._begin_access()
             pause = self.rng.uniform(*self.latency_seconds) + self.more_seconds if takes_time else 0.0
+            if self.bytes_per_second and takes_time:
+                pause += next(job.n_bytes for job in self._jobs if job.takes_time) / self.bytes_per_second
             self._is_timed = takes_time
             if self.is_stalled and self._stalled_write < 0:  # A write hangs too, before its sync is queued.
                 self._stalled_write = self.metadata_times.begin()
@@ -351,12 +362,16 @@ class SimDisk:
         self._stalled_write = -1
         takes_time = False
         while self._jobs and not takes_time and life == self._life:
-            if self.more_seconds and self._jobs[0].takes_time and not self._is_timed:
+            if (
+                (self.more_seconds or self.bytes_per_second)
+                and self._jobs[0].takes_time
+                and not self._is_timed
+            ):
                 break
             job = self._jobs.popleft()
             takes_time = job.takes_time
             if takes_time:
-                self._end_access()
+                self._end_access(job.n_bytes if self.bytes_per_second else 0)
             job.work()
         if life == self._life:
             self._schedule_next(after)
@@ -367,11 +382,11 @@ class SimDisk:
             times = next((job.times or self.metadata_times for job in self._jobs if job.takes_time), None)
             self._access = None if times is None else (times, times.begin())
 
-    def _end_access(self) -> None:
+    def _end_access(self, n_bytes: int = 0) -> None:
         if self._access is not None:
             times, access = self._access
             self._access = None
-            times.end(access, lambda: 0)
+            times.end(access, lambda: n_bytes)
 
     def tick(self) -> None:
         """Count one step, and raise `PowerLost` if the power is off or fails here."""
@@ -614,7 +629,8 @@ class SimFile:
         for writes, _ in self._batch:
             for write in writes:
                 self._disk.enqueue(partial(self._write, write), takes_time=False)
-        self._disk.enqueue(self._sync, times=self._disk.sync_times)
+        n_bytes = sum(len(part) for writes, _ in self._batch for write in writes for part in write.buffers)
+        self._disk.enqueue(self._sync, times=self._disk.sync_times, n_bytes=n_bytes)
 
     def _write(self, write: FileWrite) -> None:
         self._disk.tick()
@@ -742,7 +758,7 @@ class SimFile:
             else:
                 on_done(None)
 
-        self._disk.enqueue(job, times=self._disk.read_times)
+        self._disk.enqueue(job, times=self._disk.read_times, n_bytes=len(into))
 
     submit_read_stored = submit_read  # Corruption affects the cache too.
 

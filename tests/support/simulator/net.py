@@ -76,6 +76,7 @@ class SimRpcCarrier:
         may_repeat: bool,
         about: Message = None,
         payload_bytes: int = 0,
+        is_bulk: bool = False,
     ) -> None:
         if source == target:
             self._agenda.at(self._clock.now(), deliver)
@@ -94,6 +95,15 @@ class SimRpcCarrier:
             due = max(self._clock.now() + delay, self._last_due.get(link, -math.inf))
             self._last_due[link] = due
             self._agenda.at(due, partial(self._arrive, link, deliver))
+
+    def is_moving(self, deliver: Callable[[], None]) -> bool:
+        return False  # `link_rates.py` has the queues.
+
+    def withdraw(self, deliver: Callable[[], None]) -> None:
+        pass
+
+    def is_heard(self, source: str, target: str) -> bool:
+        return (source, target) not in self._cut
 
     def _arrive(self, link: tuple[str, str], deliver: Callable[[], None]) -> None:
         if link not in self._cut:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from blockstore.codec.messages import Diagnosis, ProbeNode
-from blockstore.config import SEND_STALL_SECONDS_MAX
+from blockstore.config import STALL_SECONDS_MAX
 from blockstore.runtime.interfaces import Message
 
 PACKET_BYTES_MAX = 1_400
@@ -57,5 +57,5 @@ class PacketFilter:
         if now < self._stuck_until.get(stream, 0.0):
             return False
         if n_bytes > PACKET_BYTES_MAX:
-            self._stuck_until[stream] = now + SEND_STALL_SECONDS_MAX
+            self._stuck_until[stream] = now + STALL_SECONDS_MAX
         return n_bytes <= PACKET_BYTES_MAX

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Protocol
 
+import msgspec
 import trio
 
 from blockstore.errors import BlockStoreError, ConnectionLost
@@ -25,6 +26,7 @@ from tests.support.simulator.bus import BusFaults
 from tests.support.simulator.bus import SimBusCarrier as BusCarrier
 from tests.support.simulator.clock import MachineClock
 from tests.support.simulator.disk import PowerLost, SimDisk
+from tests.support.simulator.link_rates import Direction, LinkRates
 from tests.support.simulator.net import LinkFaults
 from tests.support.simulator.net import SimRpcCarrier as LaneCarrier
 from tests.support.simulator.packet_filter import PacketFilter
@@ -32,6 +34,9 @@ from tests.support.simulator.scheduler import Freezer, simulated_time
 
 HELD_MAX = 20_000
 """Most events held for a frozen machine, a few seconds' worth. A real kernel would also drop the rest."""
+
+FRAME_OVERHEAD_BYTES = 120
+"""The frame prefix, and the headers of TLS, TCP, IP and Ethernet."""
 
 HANG_UP_SECONDS = (0.000_2, 0.002)
 """Delay until peers see the connections of a dead process close."""
@@ -83,6 +88,7 @@ class SimulatedWorld:
         self.listeners: dict[tuple[str, int], MemoryListener] = {}
         self.rpc = LaneCarrier(self.clock, self.fork(), LinkFaults(), agenda=self.agenda)
         self.bus = BusCarrier(self.fork(), self.clock, BusFaults(), agenda=self.agenda)
+        self.links = LinkRates(self.clock, self.agenda, random.Random(f"links {seed}"))
         self.packet_filter = PacketFilter()
         self.spy: Spy | None = None
         self.holder: RequestHolder | None = None
@@ -153,6 +159,7 @@ class SimulatedWorld:
         may_repeat: bool,
         about: Message,
         payload_bytes: int,
+        is_bulk: bool = False,
     ) -> None:
         sender, receiver = self._at[source], self._at[target]
         if not sender.is_on:
@@ -169,8 +176,24 @@ class SimulatedWorld:
         ):
             return
         guarded = receiver.guard(deliver, even_off=may_repeat)
-        if self.holder is None or not self.holder(sender, receiver, guarded):
-            self.rpc.transmit(sender.name, receiver.name, guarded, may_repeat=may_repeat)
+        if self.holder is not None and self.holder(sender, receiver, guarded):
+            return
+        propagate = partial(self.rpc.transmit, sender.name, receiver.name, guarded, may_repeat=may_repeat)
+        if (
+            self.links.limits(sender.name, receiver.name)
+            and receiver.is_on
+            and self.rpc.is_heard(sender.name, receiver.name)
+        ):
+            n_bytes = FRAME_OVERHEAD_BYTES + payload_bytes + len(msgspec.msgpack.encode(about, enc_hook=str))
+            self.links.send(
+                deliver, Direction(sender.name, receiver.name, may_repeat, is_bulk), n_bytes, propagate
+            )
+        else:
+            propagate()
+
+    def is_heard(self, source: str, target: str) -> bool:
+        sender = self._at[source]
+        return sender.is_on and not sender.is_frozen and self.rpc.is_heard(sender.name, self._at[target].name)
 
     def carry_bus(self, sender: NodeId, to: NodeId, message: bytes) -> bool:
         if not self._by_node[sender].is_on:
@@ -350,6 +373,7 @@ class SimMachine:
         for network in self.networks:
             network.power_off()
         self.networks.clear()
+        self.world.links.disconnect(self.name)
         if self._bus is not None:
             self._bus.close()
             self._bus = None
@@ -392,8 +416,23 @@ class _Port:
         may_repeat: bool,
         about: Message = None,
         payload_bytes: int = 0,
+        is_bulk: bool = False,
     ) -> None:
-        self._world.carry_rpc(source, target, deliver, may_repeat, about, payload_bytes)
+        self._world.carry_rpc(source, target, deliver, may_repeat, about, payload_bytes, is_bulk)
+
+    def is_moving(self, deliver: Callable[[], None]) -> bool:
+        way = self._world.links.find(deliver)
+        return (
+            way is not None
+            and self.is_heard(way.source, way.target)
+            and self.is_heard(way.target, way.source)
+        )
+
+    def withdraw(self, deliver: Callable[[], None]) -> None:
+        self._world.links.withdraw(deliver)
+
+    def is_heard(self, source: str, target: str) -> bool:
+        return self._world.is_heard(source, target)
 
     async def run(self) -> None:
         await trio.sleep_forever()  # The event queue delivers the messages.

@@ -44,8 +44,17 @@ from blockstore.errors import (
     to_wire,
 )
 from blockstore.ids import ChunkId, DiskId, NodeId, VolumeId
-from blockstore.runtime.interfaces import Address, Buffer, Message, Notifier, Payload, RpcResponse
-from blockstore.runtime.loop.real_clock import RealClock
+from blockstore.runtime.deadlines import (
+    CallDeadline,
+)
+from blockstore.runtime.interfaces import (
+    Address,
+    Buffer,
+    Message,
+    Notifier,
+    Payload,
+    RpcResponse,
+)
 from blockstore.runtime.trio_caller import TrioNotifier
 
 T = TypeVar("T")
@@ -149,6 +158,9 @@ class FakeCluster:
     def now(self) -> float:
         return self._clock if self.blocking else trio.current_time()
 
+    def wall(self) -> float:
+        return self.now()
+
     async def sleep(self, seconds: float) -> None:
         await self.sleep_until(self.now() + seconds)
 
@@ -160,7 +172,7 @@ class FakeCluster:
 
     def new_notifier(self) -> Notifier:
         assert not self.blocking, "blocking calls never wait for each other"
-        return TrioNotifier(RealClock())
+        return TrioNotifier(self)
 
     def shield(self, seconds: float) -> AbstractContextManager[object]:
         return nullcontext()
@@ -169,22 +181,22 @@ class FakeCluster:
         return FakeFlight(self)
 
     async def call(
-        self, address: Address, message: Message, payload: Sequence[Buffer], deadline: float
+        self, address: Address, message: Message, payload: Sequence[Buffer], deadline: CallDeadline
     ) -> RpcResponse:
         flight = self.call_group()
         flight.start(None, address, message, payload, deadline)
-        taken = await flight.next(deadline + 1)
+        taken = await flight.next(float(deadline) + 1)
         assert taken is not None
         if isinstance(taken[1], BlockStoreError):
             raise taken[1]
         return taken[1]
 
     def respond(
-        self, address: Address, message: Message, payload: Sequence[Buffer], deadline: float
+        self, address: Address, message: Message, payload: Sequence[Buffer], deadline: CallDeadline
     ) -> tuple[float, RpcResponse | BlockStoreError]:
         """Return the arrival time and the response or error."""
         node = self.nodes[address.port]
-        now = self.now()
+        now, deadline = self.now(), float(deadline)
         if node.is_dead:
             return now, ConnectionLost(f"{address} hung up")
         if node.is_paused:
@@ -241,7 +253,12 @@ class FakeFlight:
         self._ticket = itertools.count()
 
     def start(
-        self, tag: object, address: Address, message: Message, payload: Sequence[Buffer], deadline: float
+        self,
+        tag: object,
+        address: Address,
+        message: Message,
+        payload: Sequence[Buffer],
+        deadline: CallDeadline,
     ) -> None:
         due, outcome = self._cluster.respond(address, message, payload, deadline)
         heapq.heappush(self._coming, (due, next(self._ticket), tag, outcome))

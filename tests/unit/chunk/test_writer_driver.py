@@ -105,13 +105,14 @@ async def test_paused_member_is_abandoned_after_timeout(autojump_clock: trio.tes
     assert cluster.avoided[-1] == (DiskId(1),)
 
 
-async def test_no_disk_is_avoided_if_all_are_slow(autojump_clock: trio.testing.MockClock) -> None:
+@pytest.mark.parametrize(("delay", "n_grants"), [(1.5, 1), (5.0, 2)])
+async def test_no_disk_is_avoided_if_all_are_slow(autojump_clock, delay, n_grants) -> None:
     cluster = FakeCluster(3)
     for node in cluster.nodes.values():
-        node.delay = 1.5
-    with pytest.raises(DeadlineExceeded):
-        await writer_of(cluster, 1, 2).write(b"x" * 1000, trio.current_time() + 4)
-    assert cluster.n_grants > 1
+        node.delay = delay
+    extents = await writer_of(cluster, 1, 2).write(b"x" * 1000, trio.current_time() + 10)
+    check_durable(cluster, extents, b"x" * 1000)
+    assert cluster.n_grants == n_grants
     assert set(cluster.avoided) == {()}
 
 

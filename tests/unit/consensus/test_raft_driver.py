@@ -91,12 +91,13 @@ class RaftNodeGroup:
             if to in self.members:
                 self.members[to].node.on_message(node, body)
 
-        async def fetch(leader: NodeId, index: int) -> tuple[int, int, bytes]:
+        async def fetch(leader: NodeId, index: int, seconds: float) -> tuple[int, int, bytes]:
             if {node, leader} & self.isolated or leader not in self.members:
                 raise ConnectionLost("cut")
             if self.n_fetches_to_lose:
                 self.n_fetches_to_lose -= 1
-                await trio.sleep_forever()
+                await trio.sleep(seconds)
+                raise ConnectionLost("lost")
             snapshot = self.members[leader].node.current_snapshot()
             assert snapshot[0] >= index
             return snapshot

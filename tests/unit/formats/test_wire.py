@@ -28,12 +28,11 @@ from blockstore.config import (
     FRAME_BYTES_PER_STALL,
     FRAME_HEADER_BYTES_MAX,
     FRAME_PAYLOAD_BYTES_MAX,
-    FRAME_STALL_SECONDS_MAX,
     HANDSHAKE_SECONDS_MAX,
     OPENING_SECONDS_MAX,
     RECEIVED_BYTES_PER_CONNECTION_MAX,
     RESPONSE_BYTES_PER_CONNECTION_MAX,
-    SEND_STALL_SECONDS_MAX,
+    STALL_SECONDS_MAX,
 )
 from blockstore.ids import ChunkId, DiskId, KiB, MiB, RequestId, SessionId, VolumeId
 from blockstore.runtime.interfaces import CLOSING, HELLO, REQUEST, RESPONSE, Message
@@ -165,8 +164,7 @@ def test_documented_layout_and_limits_match_code() -> None:
         f"After {CALLS_PER_CONNECTION_MAX:,} unanswered",
         f"{RESPONSE_BYTES_PER_CONNECTION_MAX // MiB} MiB of answers",
         f"{RECEIVED_BYTES_PER_CONNECTION_MAX // MiB} MiB of payloads",
-        f"less than {FRAME_BYTES_PER_STALL // KiB} KiB in a second",
-        f"for {SEND_STALL_SECONDS_MAX:.0f} s",
+        f"less than {FRAME_BYTES_PER_STALL // KiB} KiB in {STALL_SECONDS_MAX:.0f} s",
+        f"for {STALL_SECONDS_MAX:.0f} s",
     ):
         assert words in " ".join(PAGE.split()), words
-    assert FRAME_STALL_SECONDS_MAX == 1

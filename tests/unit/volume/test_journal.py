@@ -355,7 +355,7 @@ def test_responses_for_abandoned_chunk_are_ignored(harness: JournalHarness) -> N
     assert not journal.on_failure(append.writer, 1, StaleEpoch(VolumeId(1), 1, 2))
     assert not journal.is_fenced
     assert harness.acknowledge(append) == []
-    assert journal.late_members(1e9) == []
+    assert journal.writer.late(1e9) == []
     journal.start_chunk(chunk(2), PLACEMENT, 100 * KiB)
     opening, again = harness.send()
     assert harness.acknowledge(append) == []

@@ -15,6 +15,7 @@ from typing import NamedTuple, Protocol
 from blockstore.client.reads.batch_read import FetchedVersion
 from blockstore.client.retry import ConflictRetry
 from blockstore.codec.messages import ABSENT, ListKeys
+from blockstore.config import StallSeconds
 from blockstore.errors import (
     BlockStoreError,
     Busy,
@@ -52,7 +53,7 @@ from blockstore.trees.indexed_session import IndexedTreeSession
 from blockstore.trees.orphans import reclaim_removed_files
 from blockstore.trees.storage import LOOKUP_ATTEMPTS_MAX, commit, is_stored_at
 
-TIMEOUT_SECONDS = 300.0
+TIMEOUT_SECONDS = StallSeconds(300.0)
 """How long requests wait for an unreachable owner before they fail."""
 UNREACHABLE_ERRORS = (Busy, QuorumLost, Unavailable)
 """Errors that mean the store stayed unreachable. All other errors concern the request itself."""

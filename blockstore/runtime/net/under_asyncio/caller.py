@@ -7,6 +7,7 @@ inside `shield`, which defers further cancellations until the block ends.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -14,6 +15,7 @@ from types import TracebackType
 from typing import Any, Protocol, TypeVar
 
 from blockstore.errors import BlockStoreError, InvalidRequest
+from blockstore.runtime.deadlines import Attempt, CallDeadline
 from blockstore.runtime.interfaces import Address, Buffer, Message, OnResponse, RpcResponse
 
 T = TypeVar("T")
@@ -28,7 +30,7 @@ class PostFunction(Protocol):
         address: Address,
         message: Message,
         payload: Sequence[Buffer],
-        deadline: float,
+        deadline: CallDeadline,
         on_answer: OnResponse,
         /,
     ) -> None: ...
@@ -45,7 +47,7 @@ class AsyncioCaller:
         self._shields: dict[asyncio.Task[Any] | None, _Shield] = {}
 
     async def call(
-        self, address: Address, message: Message, payload: Sequence[Buffer], deadline: float
+        self, address: Address, message: Message, payload: Sequence[Buffer], deadline: CallDeadline
     ) -> RpcResponse:
         """Send a request and return its response, or raise its error."""
         future: asyncio.Future[Outcome] = self.loop.create_future()
@@ -91,7 +93,7 @@ class AsyncioCaller:
         address: Address,
         message: Message,
         payload: Sequence[Buffer],
-        deadline: float,
+        deadline: CallDeadline,
         on_answer: OnResponse,
     ) -> None:
         """Send a request without waiting, rejecting use from a different event loop."""
@@ -192,11 +194,18 @@ class AsyncioCallGroup:
         self._wakeup: asyncio.Future[None] | None = None
 
     def start(
-        self, tag: object, address: Address, message: Message, payload: Sequence[Buffer], deadline: float
+        self,
+        tag: object,
+        address: Address,
+        message: Message,
+        payload: Sequence[Buffer],
+        deadline: CallDeadline,
     ) -> None:
         """Post a request whose outcome `next` will return with `tag`."""
         self._n_in_flight += 1
-        self._last_deadline = max(self._last_deadline, deadline)
+        self._last_deadline = (
+            math.inf if isinstance(deadline, Attempt) else max(self._last_deadline, deadline)
+        )
         on_answer = partial(self._on_response, self._generation, tag)
         self._caller.post(address, message, payload, deadline, on_answer)
 

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 
 from blockstore.config import DEADLINE_SWEEP_SECONDS
 from blockstore.errors import ConnectionLost, InvalidRequest
+from blockstore.runtime.deadlines import CallDeadline
 from blockstore.runtime.interfaces import Address, Buffer, Message, OnResponse
 from blockstore.runtime.net.blocking_connection import BlockingConnection, PollSet
 from blockstore.runtime.net.blocking_handshake import IN, OUT, DialSettings
@@ -37,7 +38,7 @@ class AsyncioConnections:
         address: Address,
         message: Message,
         payload: Sequence[Buffer],
-        deadline: float,
+        deadline: CallDeadline,
         on_answer: OnResponse,
     ) -> None:
         """Queue a request on the connection to `address` and schedule a flush."""

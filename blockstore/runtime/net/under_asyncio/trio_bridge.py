@@ -14,9 +14,10 @@ from functools import partial
 import trio
 
 from blockstore.errors import BlockStoreError
+from blockstore.runtime.deadlines import CallDeadline
 from blockstore.runtime.interfaces import Address, Buffer, Message, Network, OnResponse, Payload, RpcResponse
 
-Call = tuple[Address, Message, Sequence[Buffer], float, int]
+Call = tuple[Address, Message, Sequence[Buffer], CallDeadline, int]
 
 
 class TrioCallBridge:
@@ -40,7 +41,7 @@ class TrioCallBridge:
         address: Address,
         message: Message,
         payload: Sequence[Buffer],
-        deadline: float,
+        deadline: CallDeadline,
         on_answer: OnResponse,
     ) -> None:
         """Queue a request for the trio thread; `on_answer` runs on the asyncio loop."""

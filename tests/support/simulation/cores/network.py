@@ -8,6 +8,7 @@ serialized.
 
 from __future__ import annotations
 
+import math
 import random
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -17,7 +18,18 @@ from math import log
 from typing import Any
 
 from blockstore.errors import BlockStoreError, ConnectionLost, DeadlineExceeded
-from blockstore.runtime.interfaces import Address, Buffer, Notifier, OnResponse, Payload, Peer, RpcResponse
+from blockstore.runtime.deadlines import (
+    CallDeadline,
+)
+from blockstore.runtime.interfaces import (
+    Address,
+    Buffer,
+    Notifier,
+    OnResponse,
+    Payload,
+    Peer,
+    RpcResponse,
+)
 from tests.support.simulation.cores.process import SimProcess
 from tests.support.simulation.cores.tasks import SimPromise
 from tests.support.simulation.schedules import EventSchedule
@@ -144,7 +156,7 @@ class CoreNetwork:
         address: Address,
         message: Any,
         payload: Sequence[Buffer],
-        deadline: float,
+        deadline: CallDeadline,
         on_answer: OnResponse,
     ) -> None:
         """Send a request. `deadline` is on the source's clock."""
@@ -156,6 +168,7 @@ class CoreNetwork:
         connection = self._connections.get(key)
         if connection is None:
             connection = self._connections[key] = SimConnection(source, target)
+        deadline = float(deadline)  # This network reports no progress.
         budget = deadline - source.now()
         call = SimCall(
             connection, message, b"".join(payload) if payload else b"", deadline, budget, on_answer
@@ -305,7 +318,7 @@ class SimCaller:
         self.sleep = process.sleep
 
     async def call(
-        self, address: Address, message: Any, payload: Sequence[Buffer], deadline: float
+        self, address: Address, message: Any, payload: Sequence[Buffer], deadline: CallDeadline
     ) -> RpcResponse:
         promise: SimPromise[RpcResponse | BlockStoreError] = SimPromise()
         self.network.post(self.process, address, message, payload, deadline, promise.resolve)
@@ -335,7 +348,7 @@ class SimFlight:
         self._promise: SimPromise[None] | None = None
 
     def start(
-        self, tag: object, address: Address, message: Any, payload: Sequence[Buffer], deadline: float
+        self, tag: object, address: Address, message: Any, payload: Sequence[Buffer], deadline: CallDeadline
     ) -> None:
         self._n_open += 1
         generation = self._generation
@@ -357,7 +370,8 @@ class SimFlight:
             promise: SimPromise[None] = SimPromise()
             self._promise = promise
             process = self._caller.process
-            process.after(until - process.now(), promise.resolve, None)
+            if until < math.inf:
+                process.after(until - process.now(), promise.resolve, None)
             await promise
             self._promise = None
             if not self._completed:
