@@ -47,10 +47,13 @@ class StragglerRule:
             for other, seconds in self._completed
             if _is_comparable(other, transfer)
         ]
-        if expected and now - attempt.began > LAG_FACTOR * max(expected):
-            return True
-        pause_seconds = ATTEMPT_SECONDS if rivals and not expected else FIRST_BYTE_SECONDS
-        return now - attempt.moved_at > max(pause_seconds, attempt.moved_at - attempt.began)
+        if expected:
+            # If even the others were slow, the link is congested, and TCP shares it very unevenly.
+            factor = LAG_FACTOR * min(4.0, max(1.0, 2 * max(expected) / FIRST_BYTE_SECONDS))
+            if now - attempt.began > factor * max(expected):
+                return True
+        pause_seconds = ATTEMPT_SECONDS if rivals and not expected else max([FIRST_BYTE_SECONDS, *expected])
+        return now - attempt.moved_at > max(pause_seconds, attempt.earned_seconds)
 
 
 def _is_comparable(other: Transfer, transfer: Transfer) -> bool:

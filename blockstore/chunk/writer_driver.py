@@ -243,7 +243,7 @@ class DataWriter:
         """Return the least loaded open chunk, or open a new one if all are busy or none exists."""
         while True:
             least = min(self._open, key=lambda chunk: chunk.in_flight_bytes, default=None)
-            if least is not None and (least.in_flight_bytes < SHARE_BYTES or self.window.is_full):
+            if least is not None and least.in_flight_bytes < SHARE_BYTES:
                 return least
             if len(self._open) + self._n_granting < self._chunks_open_max:
                 return await self._open_chunk(deadline)

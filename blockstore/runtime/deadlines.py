@@ -11,7 +11,13 @@ from __future__ import annotations
 
 import math
 
-from blockstore.config import ATTEMPT_SECONDS, OPERATION_SECONDS, STALL_SECONDS_MAX, StallSeconds
+from blockstore.config import (
+    ATTEMPT_SECONDS,
+    OPERATION_SECONDS,
+    STALL_CHECK_SECONDS,
+    STALL_SECONDS_MAX,
+    StallSeconds,
+)
 
 
 class SoftDeadline:
@@ -85,7 +91,7 @@ class Attempt:
     """The deadline and the progress of one call.
 
     The call fails after `seconds` of silence, after `hold_seconds` without progress, or at the operation's
-    deadline. Both limits grow to the time for which the call has made progress, up to `STALL_SECONDS_MAX`,
+    deadline. Both limits grow with the time for which the call has made progress,
     because a repetition would cost that time again.
 
     A `hold_seconds` of 0 marks a call that has an alternative. It gets `seconds`, and the responses to later
@@ -109,7 +115,7 @@ class Attempt:
     def __float__(self) -> float:
         if self.heard_at == self.began:
             return min(float(self.deadline), self.began + self.seconds)
-        seconds = max(self.seconds, min(STALL_SECONDS_MAX, self.moved_at - self.began))
+        seconds = max(self.seconds, self.earned_seconds)
         return min(
             float(self.deadline), self.heard_at + seconds, self.moved_at + max(seconds, self.hold_seconds)
         )
@@ -118,6 +124,11 @@ class Attempt:
     def has_moved(self) -> bool:
         """Whether any progress has been seen."""
         return self.moved_at > self.began
+
+    @property
+    def earned_seconds(self) -> float:
+        """The pause that the call's progress justifies. Even a fast path shows progress at one check."""
+        return min(STALL_SECONDS_MAX, 4 * (self.moved_at - self.began - STALL_CHECK_SECONDS))
 
     def on_heard(self, when: float) -> None:
         """Record that the server was alive."""

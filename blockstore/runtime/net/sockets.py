@@ -12,6 +12,7 @@ import socket
 import ssl
 import stat
 import struct
+import sys
 import termios
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
@@ -27,6 +28,10 @@ from blockstore.runtime.net.tls_stream import Stream, TlsStream, socket_of
 
 UNIX_BUFFER_BYTES: Final = 4 * MiB
 """The default of 208 KiB needs 20 wake-ups for 4 MiB. The kernel may grant less (net.core.wmem_max)."""
+
+RETRANSMIT_MS_MAX: Final = 1_500
+"""Limits TCP's backoff, which otherwise leaves a link idle for seconds after congestion or a partition."""
+_TCP_RTO_MAX_MS: Final = 44
 
 UNSENT_BYTES_MAX: Final = 512 * KiB
 """What TCP may queue beyond the bytes in transit. A request can be withdrawn until the kernel has it."""
@@ -213,6 +218,9 @@ def tune_tcp(sock: socket.socket) -> None:
     if hasattr(socket, "TCP_NOTSENT_LOWAT"):
         with suppress(OSError):  # Some sandboxes lack it.
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
+    if sys.platform == "linux":
+        with suppress(OSError):  # Linux before 6.15
+            sock.setsockopt(socket.IPPROTO_TCP, _TCP_RTO_MAX_MS, RETRANSMIT_MS_MAX)
     if hasattr(socket, "TCP_KEEPIDLE"):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 10)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)

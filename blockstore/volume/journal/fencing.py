@@ -262,7 +262,7 @@ async def _verify(world: OwnerServices, step: VerifyTail, wait: TakeoverWait) ->
         length = min(VERIFY_WINDOW_BYTES, step.end - start)
         message = ReadFragments((FragmentRange(step.disk, step.chunk, start, length),))
         now = world.clock.now()
-        attempt = Attempt(now, wait.begin_step(now), OPERATION_SECONDS)
+        attempt = Attempt(now, wait.begin_step(now), 2 * ATTEMPT_SECONDS, OPERATION_SECONDS)
         response = await _call_while_live(world, step.disk, message, attempt)
         response.payload.release()
         for failed in check_response(message, response.message).failed.values():

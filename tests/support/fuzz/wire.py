@@ -15,7 +15,7 @@ from blockstore.codec.messages import BusMessage, Failed, WireMessage
 from blockstore.errors import BlockStoreError
 from blockstore.ids import ChunkId, NodeId, VolumeId
 from blockstore.runtime.buffers import BufferPool
-from blockstore.runtime.interfaces import REQUEST, RESPONSE, FramePrefix, Message, Payload
+from blockstore.runtime.interfaces import REQUEST, RESPONSE, FramePrefix, Message, Payload, Pulse
 from blockstore.runtime.net import bus_pack
 from blockstore.runtime.net.frame_reader import FrameReader
 from tests.support.fuzz.decoder import FuzzTarget, corpus_rng, u32
@@ -109,6 +109,15 @@ def _frame_stream() -> FuzzTarget:
     return FuzzTarget(decode, [*pairs, long + frames[0]], reseal)
 
 
+def _pulse() -> FuzzTarget:
+    def reseal(data: bytearray) -> None:
+        data[:4] = u32(crc32c(bytes(data[4:])))
+
+    frames = [_wire.encode_pulse(Pulse(0.25, 9, bool(n), range(n))) for n in (0, 1, 5)]
+    payloads = [frame[-_wire.parse_prefix(frame).payload_bytes :] for frame in frames]
+    return FuzzTarget(_wire.decode_pulse, payloads, reseal)
+
+
 def _bus_message() -> FuzzTarget:
     def reseal(data: bytearray) -> None:
         data[:5] = b"\x01" + u32(crc32c(bytes(data[5:])))
@@ -183,6 +192,7 @@ _GRANT_KEY = bytes(32)
 WIRE = {
     "frame": _frame(),
     "lane": _frame_stream(),
+    "pulse": _pulse(),
     "bus": _bus_message(),
     "bus-pack": _bus_pack(),
     "raft-message": _raft_message(),

@@ -38,6 +38,7 @@ from tests.support.simulation.slow_disk import SlowDiskInjector
 from tests.support.simulation.waiting_reads import WaitingReads
 from tests.support.simulation.workload import EXPECTED_ERRORS, BucketBook, SimBucketWorkload, WorkloadCounters
 from tests.support.simulator.bus import BusFaults
+from tests.support.simulator.link_rates import MBIT
 from tests.support.simulator.net import LinkFaults
 from tests.support.simulator.scheduler import run_simulated
 from tests.support.simulator.world import SimMachine, SimulatedWorld, TraceListener
@@ -63,6 +64,8 @@ SEEDS_TO_ONE_RELAYED, RELAYED_IN = 5, 2
 """Seeds with this remainder relay heartbeats, as large clusters do."""
 SEEDS_TO_ONE_RETIRING, RETIRING_IN = 5, 3
 """In seeds with this remainder, idle owners seal their mostly dead chunks."""
+SEEDS_TO_ONE_WITH_RATES, RATES_IN = 5, 4
+"""In seeds with this remainder, each node's link and disks have rates."""
 KEEP_CONTROL_MAX = 2
 """Most nodes that keep their control plane state then: fewer than a majority of five voters."""
 DEVICES_IN = 2
@@ -183,6 +186,8 @@ class _Seed:
                 for member in self._cluster.nodes:
                     member.machine.clock.rate = self._rng.choice((1.0, 1.0, 1.0, *CLOCK_RATES))
                     self._cluster.start(member)
+                if self._seed % SEEDS_TO_ONE_WITH_RATES == RATES_IN and self._seed not in REGRESSION_SEEDS:
+                    self._draw_rates()
                 nursery.start_soon(self._run_monitor)
                 with trio.move_on_after(LIFE_SECONDS_MAX) as life:
                     await self._cluster.new_client_machine().live(self._direct)
@@ -191,6 +196,13 @@ class _Seed:
                 self._watch.check_sealed(again=True)
                 self._summarize()
             nursery.cancel_scope.cancel()
+
+    def _draw_rates(self) -> None:
+        rng = random.Random(f"rates {self._seed}")
+        for member in self._cluster.nodes:
+            self.world.links.rates[member.machine.name] = rng.choice((10, 100, 1_000)) * MBIT
+            for location in member.node_file.disks:
+                member.machine.disk(location.directory).bytes_per_second = rng.choice((25e6, 500e6))
 
     def _summarize(self) -> None:
         outcome, watch, tally = self._outcome, self._watch, self._tally

@@ -7,8 +7,10 @@ import msgspec
 from blockstore.codec.messages import Diagnosis, ProbeNode
 from blockstore.config import STALL_SECONDS_MAX
 from blockstore.runtime.interfaces import Message
+from blockstore.runtime.net.real_bus import UNACKNOWLEDGED_MS_MAX
 
 PACKET_BYTES_MAX = 1_400
+BUS_STALL_SECONDS = UNACKNOWLEDGED_MS_MAX / 1000
 ANY = "*"
 
 
@@ -35,7 +37,14 @@ class PacketFilter:
         return not _matches(self.blocked_data_ports, source, target)
 
     def passes_rpc(
-        self, source: str, target: str, message: Message, payload_bytes: int, is_request: bool, now: float
+        self,
+        source: str,
+        target: str,
+        message: Message,
+        payload_bytes: int,
+        is_request: bool,
+        now: float,
+        is_bulk: bool = False,
     ) -> bool:
         if is_request and not self.passes_connection(source, target):
             return False
@@ -44,7 +53,8 @@ class PacketFilter:
         if isinstance(message, ProbeNode | Diagnosis):  # Repeated probes have their own connection.
             return payload_bytes <= PACKET_BYTES_MAX
         n_bytes = payload_bytes + len(msgspec.msgpack.encode(message, enc_hook=str))
-        return self._passes_stream((source, target, "requests" if is_request else "responses"), n_bytes, now)
+        stream = "bulk " * is_bulk + ("requests" if is_request else "responses")
+        return self._passes_stream((source, target, stream), n_bytes, now)
 
     def passes_bus(self, source: str, target: str, n_bytes: int, now: float) -> bool:
         if _matches(self.blocked_bus_ports, source, target):
@@ -57,5 +67,5 @@ class PacketFilter:
         if now < self._stuck_until.get(stream, 0.0):
             return False
         if n_bytes > PACKET_BYTES_MAX:
-            self._stuck_until[stream] = now + STALL_SECONDS_MAX
+            self._stuck_until[stream] = now + (BUS_STALL_SECONDS if stream[2] == "bus" else STALL_SECONDS_MAX)
         return n_bytes <= PACKET_BYTES_MAX

@@ -172,7 +172,7 @@ class SimulatedWorld:
         if receiver.has_lost_quorum:
             return
         if not self.packet_filter.passes_rpc(
-            sender.name, receiver.name, about, payload_bytes, may_repeat, self.clock.now()
+            sender.name, receiver.name, about, payload_bytes, may_repeat, self.clock.now(), is_bulk
         ):
             return
         guarded = receiver.guard(deliver, even_off=may_repeat)

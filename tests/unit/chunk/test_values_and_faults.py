@@ -148,6 +148,7 @@ async def test_stale_epoch_closes_all_open_chunks(
     cluster, nodes = FakeCluster(3), NodeTable()
     nodes.update(cluster.view())
     writer = DataWriter(cluster, nodes, cluster.granter(1, 2, 64 * MiB), random.Random(1), 3)
+    cluster.grant_delay = 0.001
     for node in cluster.nodes.values():
         node.delay = 0.01
     results = list[tuple[Extent, ...]]()

@@ -75,7 +75,7 @@ PURE_MODULES = {
     "api": "shared_takeover",
     "backup": "histories key_slots",
     "backup/archive": "names",
-    "chunk": "gathered hedging node_table reader sealing striping writer",
+    "chunk": "gathered hedging lateness node_table reader sealing stragglers striping writer",
     "client": "config_parser failover_polling",
     "client/reads": "batch_read location_cache",
     "codec": "*",
@@ -112,6 +112,8 @@ PURE_MODULES = {
     "node": "scrub throttle",
     "node/disk": "allocation fence fragment inventory latency recovery reserved_slots slots stats",
     "placement": "*",
+    "runtime": "deadlines",
+    "runtime/net": "call_table receive_gate",
     "schedules": "*",
     "sync": "file_comparison synchronizer",
     "volume/chunks": """

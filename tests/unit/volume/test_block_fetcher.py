@@ -46,7 +46,7 @@ class Nodes:
         self, wants: Sequence[tuple[object, object, int, int]], deadline: float
     ) -> list[bytes]:
         self.rounds.append(len(wants))
-        self.seconds_left.append(deadline - RealClock().now())
+        self.seconds_left.append(float(deadline) - RealClock().now())
         self.asked.set()
         await self.answers.wait()
         if self.error is not None and (

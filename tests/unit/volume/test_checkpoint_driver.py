@@ -30,6 +30,7 @@ from blockstore.placement.policy import Policy
 from blockstore.volume.journal import checkpoint_driver
 from blockstore.volume.journal.block_fetcher import with_blocks
 from blockstore.volume.journal.checkpoint_driver import Checkpointer
+from blockstore.volume.journal.fencing import TakeoverWait
 from blockstore.volume.journal.state import VolumeState, keys_of
 from blockstore.volume.journal.takeover_driver import _load_checkpoint
 from blockstore.volume.lsm.block_cache import BlockCache
@@ -194,7 +195,7 @@ async def test_loaded_checkpoint_matches_state_at_its_start(
             assert root is not None
             n_committed += 1
             again = harness.new_state()
-            await _load_checkpoint(harness.world, again, decode_root(root))
+            await _load_checkpoint(harness.world, again, decode_root(root), TakeoverWait())
             await harness.check(again, begun)
         if await harness.checkpointer.merge(POLICY, is_idle=rng.random() < 0.5):
             n_merged += 1

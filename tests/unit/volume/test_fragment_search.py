@@ -15,6 +15,7 @@ from blockstore.errors import Corrupt, QuorumLost, Unavailable
 from blockstore.ids import ChunkId, DiskId, NodeId, VolumeId
 from blockstore.runtime.interfaces import Payload, RpcResponse
 from blockstore.volume.journal import takeover_driver
+from blockstore.volume.journal.fencing import TakeoverWait
 from blockstore.volume.journal.fragment_search import find_fragments, locate_chunks
 from blockstore.volume.journal.lost_chunks import ChunkGivenUp, check_not_missing, fragment_lengths
 from tests.unit.volume.control_in_memory import FakeControlPlane, world_of
@@ -103,7 +104,9 @@ async def test_takeover_loads_a_checkpoint_whose_chunks_have_moved(
     monkeypatch.setattr(nodes.world, "reader", None, raising=False)
     monkeypatch.setattr(takeover_driver, "_read_tail", read_manifest)
     monkeypatch.setattr(takeover_driver, "load_run", load_run)
-    loaded_root, [loaded_run] = await takeover_driver._load_checkpoint(nodes.world, Mock(), root)
+    loaded_root, [loaded_run] = await takeover_driver._load_checkpoint(
+        nodes.world, Mock(), root, TakeoverWait()
+    )
     assert loaded_root.placements == {A: make_placement(3)}
     assert loaded_run.placements == {B: make_placement(4)}
 
@@ -152,10 +155,10 @@ async def test_takeover_reports_a_missing_checkpoint_as_damage(monkeypatch, auto
     monkeypatch.setattr(nodes.world, "reader", None, raising=False)
     monkeypatch.setattr(takeover_driver, "_read_tail", read_manifest)
     with pytest.raises(Corrupt):
-        await takeover_driver._load_checkpoint(nodes.world, Mock(), root)
+        await takeover_driver._load_checkpoint(nodes.world, Mock(), root, TakeoverWait())
     nodes.has = {1: [(A, 0)]}
     with pytest.raises(QuorumLost):
-        await takeover_driver._load_checkpoint(nodes.world, Mock(), root)
+        await takeover_driver._load_checkpoint(nodes.world, Mock(), root, TakeoverWait())
 
 
 def test_fragments_must_hold_the_last_extent_of_their_chunk():

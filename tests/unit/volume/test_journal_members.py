@@ -12,6 +12,7 @@ import pytest
 import trio
 import trio.testing
 
+from blockstore.chunk.lateness import ALL_SILENT_SECONDS
 from blockstore.codec.files.journal_record import DeleteRecord, PutRecord
 from blockstore.codec.messages import ANY, AppendFragment, FragmentAppended, SealFragment
 from blockstore.config import CHUNK_BYTES_MAX, MEMBER_LATE_SECONDS, RESERVE_JOURNAL_BYTES
@@ -80,7 +81,7 @@ class JournalDriverHarness:
             live_disks=lambda: everything - disks.silent, suspect_disks=lambda: frozenset(disks.failing),
             full_disks=lambda: frozenset(disks.full), slow_disks=lambda: frozenset(disks.slow),
             unhealthy_disks=lambda: frozenset({*disks.failing, *disks.slow}), network=disks,
-            nodes=SimpleNamespace(address_of_disk=lambda disk: disk),
+            nodes=SimpleNamespace(address_of_disk=lambda disk: disk, distance=lambda disk: 2),
         )  # fmt: skip
         self.control.may_live = lambda node: node not in disks.down  # type: ignore[attr-defined]
         self.sealed: dict[ChunkId, int] = {}
@@ -226,11 +227,11 @@ async def test_no_disk_is_avoided_when_all_are_late(autojump_clock: trio.testing
     async with writing() as harness:
         harness.disks.silent = {1, 2, 3, 4}
         harness.add()
-        await trio.sleep(MEMBER_LATE_SECONDS + 0.5)
+        await trio.sleep(ALL_SILENT_SECONDS + 0.5)
         assert harness.tokens == [1]
         assert harness.driver._allocator.avoided(trio.current_time()) == frozenset()
         harness.disks.silent.clear()
-        await trio.sleep(2)
+        await trio.sleep(2 * ALL_SILENT_SECONDS)  # The next chunk gets twice the time.
         assert harness.tokens == [1, 2]
 
 
