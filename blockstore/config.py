@@ -83,18 +83,30 @@ FRAME_HEADER_BYTES_MAX = 1 * MiB
 FRAME_PAYLOAD_BYTES_MAX = 8 * MiB
 """Twice the largest append. A read_many response may carry 64 values of 128 KiB."""
 
-HANDSHAKE_SECONDS_MAX = 1.0
-"""An unauthenticated connection is closed after this much silence, so that 300 idle ones do no harm."""
+HANDSHAKE_SECONDS_MAX = 10.0
+"""An unauthenticated connection is closed after this much silence. See STALL_SECONDS_MAX."""
 
-OPENING_SECONDS_MAX = 3.0
+OPENING_SECONDS_MAX = 20.0
 """The limit for a handshake that keeps making progress.
 
-It exceeds an attempt, because dozens of concurrent handshakes on a busy machine finish late, and would never
+It exceeds an attempt, because concurrent handshakes on a busy machine or link finish late, and would never
 finish if they were restarted.
 """
 
-CONNECT_SECONDS_MAX = 1.0
-"""The TCP connect timeout, shorter than ATTEMPT_SECONDS. OPENING_SECONDS_MAX applies afterwards."""
+CROWDED_HANDSHAKE_FRACTION = 0.25
+"""The part of both limits that applies while a server has no room for another handshake."""
+
+LOCAL_OPENING_SECONDS_MAX = 3.0
+"""A client's limit for a handshake on a Unix socket, after which it tries TCP."""
+
+CONNECT_SECONDS_MAX = 4.0
+"""The TCP connect timeout, which covers a lost SYN and a queue of 1 s in each direction.
+
+Calls expire independently of it, and their retries use the connection that is being opened.
+"""
+
+BUS_HANDSHAKE_SECONDS_MAX = 1.0
+"""The limit for a handshake on the bus, and thus the delay before a node with an unknown key retries."""
 
 RECONNECT_SECONDS_MIN = 0.1
 """After a failed connect, requests fail immediately for this long, so callers fail over sooner."""
@@ -132,12 +144,20 @@ RESPONSE_BYTES_PER_CONNECTION_MAX = 16 * MiB
 BUFFER_POOL_BYTES_MAX = 128 * MiB
 """Idle receive buffers kept for the next payload: touching fresh memory costs 2.3 us for each 4 KiB page."""
 
-CONNECTIONS_MAX = 1_024
-"""Per daemon; half of the usual 1,024 descriptors would be too few for 50 nodes and their clients' workers,
-so the daemon raises its descriptor limit at start."""
+CONNECTION_BYTES = 56 * KiB
+"""The memory that a server budgets for an idle TLS connection (`benchmarks/many_clients.py`)."""
 
-UNAUTHENTICATED_CONNECTIONS_MAX = 128
-"""Connections that may be in the handshake. A new one evicts the oldest."""
+UNAUTHENTICATED_CONNECTIONS_MAX = 512
+"""Connections that may be in the handshake. Further ones wait in the kernel's backlog."""
+
+QUIET_SECONDS = 2.0
+"""A connection without calls or traffic for this long is idle, and the server frees its receive buffers."""
+
+IDLE_CONNECTION_SECONDS = 60.0
+"""A daemon closes a client's connection that has been idle for this long."""
+
+IDLE_TLS_BYTES_MAX = 16 * MiB
+"""The grown TLS buffers of idle clients. Beyond this, a daemon closes the oldest such connections."""
 
 QUEUED_BYTES_PER_CONNECTION_MAX = 64 * MiB
 """Unsent bytes per connection. Beyond this, requests and responses with payloads fail with Busy."""

@@ -43,7 +43,8 @@ def connect(
         location: The address of one or more nodes, as `tcp://host:port[,host:port...]`. Defaults to
             `$BLOCKSTORE`, then to `store` in the configuration file.
         credentials: The path of a credential (a PEM file).
-        timeout: How many seconds to wait for a node to respond.
+        timeout: How many seconds to wait for a node to respond. The default extends to about 30 seconds
+            while a node with TLS has accepted the connection, because it may be busy with other handshakes.
 
     Raises:
         Unavailable: No node responded within the timeout.

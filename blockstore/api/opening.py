@@ -20,10 +20,19 @@ from blockstore.client.location import ClusterLocation, EmbeddedLocation, PathLi
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.frame import FrameWire
 from blockstore.codec.messages import Hello
-from blockstore.config import OPERATION_SECONDS
+from blockstore.config import OPERATION_SECONDS, StallSeconds
 from blockstore.daemon.setup.node_directory import READER, NodeDirectory
 from blockstore.error_codes import ErrorCode, code_of, describe
-from blockstore.errors import InvalidRequest, PermissionDenied, ProtocolViolation, Unavailable
+from blockstore.errors import (
+    Busy,
+    ConnectionLost,
+    DeadlineExceeded,
+    InvalidRequest,
+    PermissionDenied,
+    ProtocolViolation,
+    Unavailable,
+)
+from blockstore.runtime.deadlines import deadline_after
 from blockstore.runtime.disk.directory_lock import DirectoryLock
 from blockstore.runtime.interfaces import Address
 from blockstore.runtime.machine.fork_safety import no_forks_in_imports
@@ -40,7 +49,7 @@ LOCAL_BACKOFF_SECONDS_MAX = 0.05
 IN_PROCESS_BACKOFF_SECONDS_MAX = 0.016
 """The maximum retry delay for an in-process node. Volume owners start milliseconds after the node."""
 
-CONNECT_SECONDS = 5.0
+CONNECT_SECONDS = StallSeconds(5.0)
 """The default time to wait for a first response. Starting daemons respond within a second or two."""
 
 
@@ -120,13 +129,46 @@ def max_backoff_seconds(location: ClusterLocation) -> float:
     return LOCAL_BACKOFF_SECONDS_MAX if location.neighbour else BACKOFF_SECONDS_MAX
 
 
-async def wait_for_cluster(cluster: ClusterSession, location: ClusterLocation, timeout: TimeLimit) -> None:
-    """Wait until a node responds, and translate connection failures into errors with advice."""
+async def _fetch_first_view(
+    cluster: ClusterSession, timeout: float, may_be_queued: Callable[[], bool]
+) -> None:
+    """Fetch a view. The default timeout restarts, for up to `OPERATION_SECONDS`, while `may_be_queued`."""
+    now = cluster.caller.now
+    last_start = now() + OPERATION_SECONDS - timeout
+    while True:
+        deadline = deadline_after(now(), timeout)
+        try:
+            await cluster.retry(partial(cluster.fetch_view, "", deadline), deadline)
+        except Unavailable as error:
+            is_silent = isinstance(error.__cause__, DeadlineExceeded | ConnectionLost)
+            if not (timeout is CONNECT_SECONDS and is_silent and now() < last_start and may_be_queued()):
+                raise
+        else:
+            return
+
+
+async def wait_for_cluster(
+    cluster: ClusterSession,
+    location: ClusterLocation,
+    timeout: TimeLimit,
+    has_connection: Callable[[], bool] = bool,
+) -> None:
+    """Wait until a node responds, and translate connection failures into errors with advice.
+
+    A client with a connection may be queued behind hundreds of TLS handshakes, and hears nothing meanwhile.
+    """
     try:
-        deadline = cluster.caller.now() + seconds(timeout, CONNECT_SECONDS)
-        await cluster.retry(lambda: cluster.fetch_view("", deadline), deadline)
+        await _fetch_first_view(
+            cluster,
+            seconds(timeout, CONNECT_SECONDS),
+            lambda: bool(location.credentials) and has_connection(),
+        )
     except Unavailable as error:
         cause = error.__cause__
+        if isinstance(cause, Busy):
+            busy = Unavailable(f"Cannot connect to {location}: {cause.fields[0]}.")
+            busy.next_step = cause.next_step
+            raise busy from error
         if type(cause) is Unavailable:  # A node responded with this error.
             unavailable = Unavailable(f"The cluster at {location} is unavailable: {cause}")
             unavailable.next_step = (
@@ -186,7 +228,7 @@ async def open_connected(location: ClusterLocation, timeout: TimeLimit) -> Async
         caller, local_files = TrioCaller(network, clock), RealLocalFiles(host_id())
         trust = identity.trust_callback()
         cluster = ClusterSession(caller, location.seeds, new_rng(), host_id(), local_files, trust=trust)
-        await wait_for_cluster(cluster, location, timeout)
+        await wait_for_cluster(cluster, location, timeout, network.has_connection)
         yield StoreResources(cluster, trio.to_thread.run_sync, location.credentials)
 
 

@@ -30,7 +30,7 @@ LEVELS: Final = {
         "raised default policies; checks of archives; handovers; mirrored sites, settings, holds "
         "and undo logs; accepting the loss of a journal's tail; sync markers; object versions and locks."
     ),
-    7: "Floors of open journal chunks; reports of unreadable fragment files.",
+    7: "Floors of open journal chunks; reports of unreadable fragment files and of refused clients.",
 }
 
 LEVEL: Final = max(LEVELS)

@@ -126,6 +126,8 @@ class Heartbeat(WireStruct, frozen=True, tag=90):
     """Disks that keep unreadable files, with their number and the first names. Older releases omit it."""
     inconsistent: tuple[tuple[VolumeId, int], ...] = ()
     """Owned volumes with a number of chunks whose wrong fragment is unknown. Older releases omit it."""
+    connection_limit: tuple[int, bool] | None = None
+    """The limit at which clients were recently refused, and whether the memory budget determines it."""
 
 
 class LeaseGranted(WireStruct, frozen=True, tag=91):

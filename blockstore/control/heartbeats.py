@@ -183,6 +183,7 @@ class HeartbeatExchange:
             discoveries=beat.discoveries,
             set_aside=beat.set_aside,
             inconsistent=beat.inconsistent,
+            connection_limit=beat.connection_limit,
         )
         self.requested.on_report(sender, beat.requested, now)
         self.machines[sender] = MachineInfo(
@@ -316,6 +317,7 @@ class HeartbeatExchange:
             discoveries=facts.discoveries,
             set_aside=facts.set_aside,
             inconsistent=facts.inconsistent,
+            connection_limit=facts.connection_limit,  # older releases ignore it
         )
         message = self._wire.encode_bus(beat)
         news = (self._replica.leader, self._announcer.incarnation, replace(facts, used_bytes=()))

@@ -27,6 +27,7 @@ from blockstore.runtime.interfaces import (
     OnBusMessage,
     Peer,
 )
+from blockstore.runtime.net.connection_budget import ConnectionBudget
 from blockstore.volume.memory.shares import MemoryShares
 
 
@@ -69,6 +70,7 @@ class NodeBackend(Protocol):
     """The node's memory budget at startup."""
     buffers: BufferPool
     """The pool of receive and read buffers."""
+    connections: ConnectionBudget
 
     def is_memory_short(self) -> bool:
         """Return True if the system is about to evict pages from the page cache."""

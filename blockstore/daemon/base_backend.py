@@ -12,6 +12,7 @@ from blockstore.runtime.file_creation import create_directory
 from blockstore.runtime.interfaces import Address, DiskIo, Peer
 from blockstore.runtime.loop.idle_clock import current_clock
 from blockstore.runtime.machine.memory import is_memory_short
+from blockstore.runtime.net.connection_budget import ConnectionBudget
 from blockstore.runtime.net.memory_rpc import MemoryNetwork
 from blockstore.runtime.net.reachability import can_connect
 from blockstore.volume.memory.shares import split_budget
@@ -25,6 +26,7 @@ class BaseBackend:
     def __init__(self, directory: NodeDirectory, node_file: NodeFile, memory_bytes: int) -> None:
         self.memory_shares = split_budget(memory_bytes)
         self.buffers = BufferPool()
+        self.connections = ConnectionBudget()
         self.clock = current_clock()
         self.rng = random.Random(random.SystemRandom().getrandbits(128))
         self.address = address_of(node_file, directory)

@@ -10,7 +10,7 @@ from blockstore.ids import GiB
 from blockstore.runtime.machine.memory import memory_bytes
 from blockstore.runtime.machine.memory_sharing import MemoryClaim
 from blockstore.volume.memory.budget_driver import NodeMemory
-from blockstore.volume.memory.shares import BUDGET_BYTES_MIN, split_budget
+from blockstore.volume.memory.shares import BUDGET_BYTES_MIN
 
 log = logging.getLogger("blockstore.daemon")
 
@@ -41,4 +41,4 @@ async def follow_daemon_budget(claim: MemoryClaim, memory: NodeMemory) -> None:
         budget_bytes = await trio.to_thread.run_sync(read_daemon_budget, claim)
         if budget_bytes != memory.budget.shares.total:
             log.info("memory_budget_changed bytes=%d", budget_bytes)
-            memory.resize(split_budget(budget_bytes))
+            memory.set_total(budget_bytes)

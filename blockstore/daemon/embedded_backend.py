@@ -175,6 +175,7 @@ class EmbeddedBackend(BaseBackend):
             clock=self.clock,
             wire=FrameWire(),
             local_only=True,
+            budget=self.connections,
             find_progress=self._find_progress,
             pool=self.buffers,
         )

@@ -12,7 +12,7 @@ import trio
 
 from blockstore.codec.credential import Bundle, read_bundle
 from blockstore.codec.frame import FrameWire
-from blockstore.codec.messages import Hello
+from blockstore.codec.messages import AppendFragment, Hello, ReadFragments, VolumeCall
 from blockstore.config import (
     HTTP_CONNECTIONS_MAX,
     HTTP_HEADER_BYTES_MAX,
@@ -37,6 +37,7 @@ from blockstore.runtime.http.server import ServerLimits, serve_http
 from blockstore.runtime.interfaces import (
     FindProgress,
     Handler,
+    IncomingCall,
     Listener,
     Network,
     OnBusMessage,
@@ -100,6 +101,17 @@ async def listen_http(host: str, port: int, respond: HttpHandler) -> AsyncGenera
         yield format_host_port(host, sock.getsockname()[1])
     finally:
         await tasks.close()
+
+
+def may_use_reserve(call: IncomingCall) -> bool:
+    """Return True if a call is served beyond the connection limit.
+
+    Fragments are transferred for clients that an owner has admitted. Jobs may have the role `admin`, so that
+    role gives no access to volumes.
+    """
+    if isinstance(call.message, AppendFragment | ReadFragments):
+        return True
+    return call.peer.role in ("admin", "join") and not isinstance(call.message, VolumeCall)
 
 
 class DaemonBackend(BaseBackend):
@@ -180,6 +192,8 @@ class DaemonBackend(BaseBackend):
             ssl_context=self._tls(server_context),
             pool=self.buffers,
             find_progress=find_progress,
+            budget=self.connections,
+            may_use_reserve=may_use_reserve,
         ) as listener:
             self._metric_sources.append(listener.metrics)
             yield listener

@@ -302,6 +302,7 @@ class StorageNode:
         reader = ChunkReader(caller, nodes, self._fork_rng())
         blocks = BlockCache(backend.memory_shares.blocks)
         self.memory = NodeMemory(backend.memory_shares, blocks, backend.buffers)
+        self.memory.include_connections(backend.connections)
         self._owner_services = OwnerServices(
             node_file.node,
             backend.clock,
@@ -589,7 +590,7 @@ class StorageNode:
             self.control.event(code, text)
 
     def _build_health_report(self) -> NodeReport:
-        return build_node_report(self.control, self.disk_set, self.host, self._probes, self.backend.clock)
+        return build_node_report(self.control, self.disk_set, self.host, self._probes, self.backend)
 
     # --- Background tasks
 

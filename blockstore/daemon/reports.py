@@ -18,7 +18,6 @@ from blockstore.daemon.backends import NodeBackend
 from blockstore.daemon.disks.disk_set import DiskSet
 from blockstore.daemon.setup.node_directory import NodeFile
 from blockstore.placement.fault_tolerance import DiskLocations
-from blockstore.runtime.interfaces import Clock
 from blockstore.runtime.machine.encryption import read_encryption
 from blockstore.runtime.machine.file_system_id import read_file_system_id
 from blockstore.version import RELEASE
@@ -26,12 +25,12 @@ from blockstore.volume.serving.hosting_driver import VolumeHost
 
 
 def build_node_report(
-    control: ControlPlane, disk_set: DiskSet, host: VolumeHost, probes: ProbeHistory, clock: Clock
+    control: ControlPlane, disk_set: DiskSet, host: VolumeHost, probes: ProbeHistory, backend: NodeBackend
 ) -> NodeReport:
     """Build this node's health report for the control plane."""
     disks = disk_set.stores
     stats_by_disk = {disk: fragment_store.stats() for disk, fragment_store in disks.items()}
-    peer_reports, now = control.heartbeats.heard(), clock.now()
+    peer_reports, now = control.heartbeats.heard(), backend.clock.now()
     is_alone = len(control.views.disks()) < 2
     for fragment_store in disks.values():
         fragment_store.latency.poll(now, is_alone=is_alone)
@@ -76,6 +75,7 @@ def build_node_report(
         set_aside=tuple(
             (disk, *store.set_aside.summarize()) for disk, store in disks.items() if store.set_aside.names
         ),
+        connection_limit=backend.connections.find_reached_limit(now),
         unreachable=probes.unreachable,
         impaired=probes.impaired if views.common_level() >= LEVEL_WITH_EVICTION else (),
     )

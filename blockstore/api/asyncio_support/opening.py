@@ -79,7 +79,7 @@ async def _open_connected(location: ClusterLocation, timeout: TimeLimit) -> Asyn
             max_backoff_seconds(location), trust=identity.trust_callback(),
         )  # fmt: skip
         cluster.reconnect = partial(reconnect, location)
-        await wait_for_cluster(cluster, location, timeout)
+        await wait_for_cluster(cluster, location, timeout, connections.has_connection)
         yield StoreResources(cluster, run_in_thread, location.credentials)
     finally:
         connections.close()

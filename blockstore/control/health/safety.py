@@ -71,6 +71,7 @@ class NodeReport:
     discoveries: tuple[tuple[DiskId, int], ...] = ()  # how often each damaged disk has found new damage
     set_aside: tuple[tuple[DiskId, int, tuple[str, ...]], ...] = ()  # see `checks/unreadable_files.py`
     inconsistent: tuple[tuple[VolumeId, int], ...] = ()  # volume, chunks whose wrong fragment is unknown
+    connection_limit: tuple[int, bool] | None = None  # see `checks/connections.py`
 
     @property
     def serving(self) -> frozenset[VolumeId]:

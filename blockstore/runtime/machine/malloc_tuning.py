@@ -32,6 +32,12 @@ def keep_freed_memory(n_bytes: int = 128 * MiB) -> None:
         _kept_bytes = n_bytes
 
 
+def release_freed_memory() -> None:
+    """Return the heap's free pages to the system, including those between blocks that are in use."""
+    with suppress(OSError, AttributeError):
+        ctypes.CDLL(None).malloc_trim(0)
+
+
 def is_freed_memory_kept() -> bool:
     """Return True if `keep_freed_memory` has made it cheap to allocate and free several large blocks."""
     return _kept_bytes >= KEPT_BLOCK_BYTES

@@ -40,6 +40,7 @@ from blockstore.runtime.net.blocking_connection import BlockingConnection, PollS
 from blockstore.runtime.net.blocking_handshake import DialSettings
 from blockstore.runtime.net.peer_identity import CheckServer
 from blockstore.runtime.net.result_pool import ResultPool
+from blockstore.runtime.net.seed_connections import take_seed_connection
 
 T = TypeVar("T")
 Outcome = RpcResponse | BlockStoreError
@@ -133,6 +134,10 @@ class BlockingCaller(BlockingWaits):
         """Create an empty group of concurrent calls."""
         return BlockingCallGroup(self)
 
+    def has_connection(self) -> bool:
+        """Return True if a server has accepted a connection that is still open or in its handshake."""
+        return any(connection.is_accepted for connection in self._connections.values())
+
     def close(self) -> None:
         """Close all connections and fail pending calls with ConnectionLost. A later call reconnects."""
         if self._pid == process_id():
@@ -164,12 +169,13 @@ class BlockingCaller(BlockingWaits):
             self.close_inherited()
         connection = self._connections.get(address)
         if connection is None:
-            connection = self._connections[address] = BlockingConnection(
+            adopted = take_seed_connection(self._connections, address, self._settings.host_id)
+            connection = self._connections[address] = adopted or BlockingConnection(
                 address, self._settings, self._watch, self._pool
             )
         try:
-            if connection.is_idle and time.monotonic() - connection.flow.heard_at > _IDLE_SECONDS:
-                self.poll(0.0)
+            if time.monotonic() - connection.flow.heard_at > _IDLE_SECONDS:
+                connection.catch_up()
             connection.post(message, payload, deadline, on_answer)
         except BlockStoreError:
             raise

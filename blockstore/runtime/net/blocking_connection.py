@@ -103,7 +103,6 @@ class BlockingConnection:
     """A connection to one peer. If it is disconnected, the next `post` reconnects."""
 
     __slots__ = (
-        "_address",
         "_calls",
         "_got_response",
         "_inbox",
@@ -118,12 +117,13 @@ class BlockingConnection:
         "_sock",
         "_watched_fd",
         "_wire",
+        "address",
         "flow",
         "is_unflushed",
     )  # fmt: skip
 
     def __init__(self, address: Address, dialling: DialSettings, watch: PollSet, pool: BufferPool) -> None:
-        self._address, self._settings, self._poll_set, self._wire = address, dialling, watch, dialling.wire
+        self.address, self._settings, self._poll_set, self._wire = address, dialling, watch, dialling.wire
         self._inbox = FrameReader(dialling.wire, pool, self._on_frame)
         self._outbox = FrameWriter()
         self._sock: Stream | None = None
@@ -139,9 +139,19 @@ class BlockingConnection:
         self.flow = FlowMonitor(self._inbox, self._outbox)
 
     @property
-    def is_idle(self) -> bool:
-        """Whether the connection is open and has no calls in flight."""
-        return self._sock is not None and not self._calls.pending
+    def has_pending(self) -> bool:
+        """Whether any call is awaiting its response."""
+        return bool(self._calls.pending)
+
+    @property
+    def stream(self) -> Stream | None:
+        """The byte stream, while it is connected."""
+        return self._sock
+
+    @property
+    def is_accepted(self) -> bool:
+        """Whether the connection is open or in its handshake."""
+        return self._sock is not None or (self._opening is not None and self._opening.is_accepted)
 
     @property
     def is_awaited(self) -> bool:
@@ -160,7 +170,7 @@ class BlockingConnection:
         now = time.monotonic()
         pending, outbox, expiry = self._calls.pending, self._outbox, float(deadline)
         if expiry <= now:
-            on_answer(DeadlineExceeded(f"{self._address}: the request timed out before it was sent"))
+            on_answer(DeadlineExceeded(f"{self.address}: the request timed out before it was sent"))
             return
         if self._sock is None and now < self._not_before:
             on_answer(self._last_error)
@@ -168,10 +178,10 @@ class BlockingConnection:
         size = buffer_bytes(payload) if payload else 0
         queued = self._n_unsent
         if len(pending) >= CALLS_PER_CONNECTION_MAX:
-            on_answer(Busy(f"{len(pending)} requests to {self._address} are in flight"))
+            on_answer(Busy(f"{len(pending)} requests to {self.address} are in flight"))
             return
         if queued + size > QUEUED_BYTES_PER_CONNECTION_MAX:
-            on_answer(Busy(f"{queued} bytes are waiting to be sent to {self._address}"))
+            on_answer(Busy(f"{queued} bytes are waiting to be sent to {self.address}"))
             return
         call_id = self._calls.next_id()
         try:
@@ -206,6 +216,15 @@ class BlockingConnection:
         except OSError as error:
             self.end(translate_socket_error(error))
 
+    def catch_up(self) -> None:
+        """Process all input that arrived while the connection was unused, including the server's close."""
+        while self._watched_fd >= 0 and self._mask & IN:
+            poll = select.poll()
+            poll.register(self._watched_fd, IN)
+            if not poll.poll(0):
+                return
+            self.on_ready(IN)
+
     def sweep(self, now: float) -> None:
         """Fail expired calls, and close the connection if it has stalled.
 
@@ -216,7 +235,7 @@ class BlockingConnection:
             return
         expired, reason = self.flow.sweep_calls(self._calls, self._sock, now)
         for on_answer in expired:
-            on_answer(DeadlineExceeded(f"{self._address}: the request timed out"))
+            on_answer(DeadlineExceeded(f"{self.address}: the request timed out"))
         opening = self._opening
         if opening is not None:
             if now >= opening.deadline:
@@ -242,7 +261,7 @@ class BlockingConnection:
         if self._refusal is None and isinstance(
             reason, ConnectionLost | PermissionDenied | ProtocolViolation
         ):
-            reason = type(reason)(f"{self._address}: {reason}")
+            reason = type(reason)(f"{self.address}: {reason}")
         if not self._got_response:
             if not self._settings.neighbour:  # a local store has no alternative node, and retrying is cheap
                 self._not_before = time.monotonic() + RECONNECT_SECONDS_MIN
@@ -262,7 +281,7 @@ class BlockingConnection:
         self._clear()
         for on_answer in self._calls.take_all():
             on_answer(
-                ConnectionLost(f"{self._address}: the connection belongs to the parent process after a fork")
+                ConnectionLost(f"{self.address}: the connection belongs to the parent process after a fork")
             )
 
     def _clear(self) -> None:
@@ -308,11 +327,11 @@ class BlockingConnection:
             calls.last_answered_id = prefix.call_id
             error = self._wire.error_of(message)
             entry[0](
-                RpcResponse(message, payload) if error is None else explain_if_outdated(error, self._address)
+                RpcResponse(message, payload) if error is None else explain_if_outdated(error, self.address)
             )
         elif prefix.kind == CLOSING:
             error = self._wire.error_of(message)
-            self._refusal = None if error is None else explain_if_outdated(error, self._address)
+            self._refusal = None if error is None else explain_if_outdated(error, self.address)
         else:
             raise ProtocolViolation(f"the server sent an unexpected frame of kind {prefix.kind}")
 
@@ -337,7 +356,7 @@ class BlockingConnection:
     def _dial(self) -> None:
         """Start a connection attempt, and queue the hello unless the attempt sends it."""
         self._refusal = None
-        self._opening = opening = ConnectAttempt(self._address, self._settings, self._watch)
+        self._opening = opening = ConnectAttempt(self.address, self._settings, self._watch)
         self._got_response = False
         hello = self._settings.hello
         if hello is not None and not opening.is_greeting:
@@ -347,11 +366,12 @@ class BlockingConnection:
         """Advance the connection attempt, and adopt and flush the socket once it is open."""
         self._unwatch()  # `advance` may close the registered socket
         sock = advance()
+        self.flow.heard_at = max(self.flow.heard_at, opening.heard_at)
         if sock is not None:
             self._got_response = opening.is_greeting
             self._opening = None
             self._sock = sock
             self.flow.heard_at = time.monotonic()
-            if isinstance(self._address, BulkAddress):
+            if isinstance(self.address, BulkAddress):
                 allow_backpressure(sock)
             self._flush(sock)

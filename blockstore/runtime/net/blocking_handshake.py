@@ -8,6 +8,7 @@ of the trio transport in `rpc_client.py`.
 from __future__ import annotations
 
 import errno
+import math
 import os
 import select
 import socket
@@ -17,7 +18,12 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from typing import Final
 
-from blockstore.config import CONNECT_SECONDS_MAX, OPENING_SECONDS_MAX
+from blockstore.config import (
+    CONNECT_SECONDS_MAX,
+    LOCAL_OPENING_SECONDS_MAX,
+    OPENING_SECONDS_MAX,
+    STALL_CHECK_SECONDS,
+)
 from blockstore.errors import BlockStoreError, ConnectionLost
 from blockstore.runtime.interfaces import Address, FrameCodec, Message
 from blockstore.runtime.net.name_lookup import AddressInfos, NameLookup, find_numeric
@@ -56,13 +62,25 @@ class DialSettings:
 class ConnectAttempt:
     """One non-blocking attempt to connect to a node."""
 
-    __slots__ = ("_address", "_settings", "_steps", "_timeout_message", "_watch", "deadline")
+    __slots__ = (
+        "_address",
+        "_began",
+        "_settings",
+        "_steps",
+        "_timeout_message",
+        "_watch",
+        "deadline",
+        "heard_at",
+        "is_accepted",
+    )
 
     def __init__(
         self, address: Address, dialling: DialSettings, watch: Callable[[Stream, int], None]
     ) -> None:
         self._address, self._settings, self._watch = address, dialling, watch
         self._set_deadline(CONNECT_SECONDS_MAX, "connection")
+        self._began, self.heard_at = time.monotonic(), -math.inf
+        self.is_accepted = False
         self._steps = self._open()
 
     @property
@@ -103,6 +121,12 @@ class ConnectAttempt:
         self.deadline = time.monotonic() + seconds
         self._timeout_message = f"the {phase} timed out after {seconds} s"
 
+    def _on_heard(self) -> None:
+        """Count a step as progress of the waiting calls, unless it was as fast as a frozen peer's kernel."""
+        now = time.monotonic()
+        if now - self._began > STALL_CHECK_SECONDS:
+            self.heard_at = now
+
     def _open(self) -> Steps:
         """Connect and handshake, preferring a Unix socket and falling back to TCP.
 
@@ -120,6 +144,7 @@ class ConnectAttempt:
                     raise
             self._set_deadline(CONNECT_SECONDS_MAX, "connection")
         sock = yield from self._connect_tcp()
+        self._on_heard()
         return (yield from self._handshake(sock, must_say_who=False))
 
     def _connect_tcp(self) -> Generator[None, None, socket.socket]:
@@ -168,7 +193,9 @@ class ConnectAttempt:
     def _handshake(self, sock: socket.socket, *, must_say_who: bool) -> Steps:
         """Perform the TLS or hello handshake that identifies both sides. Close the socket on failure."""
         dialling = self._settings
-        self._set_deadline(OPENING_SECONDS_MAX, "handshake")
+        self.is_accepted = True
+        seconds = LOCAL_OPENING_SECONDS_MAX if sock.family == socket.AF_UNIX else OPENING_SECONDS_MAX
+        self._set_deadline(seconds, "handshake")
         if dialling.ssl_context is not None:
             return (yield from self._tls_handshake(sock, dialling.ssl_context))
         if self.is_greeting:
@@ -209,6 +236,7 @@ class ConnectAttempt:
                 except ssl.SSLWantWriteError:
                     self._watch(secured, OUT)
                 yield
+                self._on_heard()
             check_certificate(address, secured.session)
             if check_server is not None:
                 check_server(address, secured.session.getpeercert(binary_form=True) or b"")

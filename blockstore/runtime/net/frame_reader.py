@@ -31,7 +31,7 @@ _TAIL_BYTES: Final = 4 * KiB  # read after a payload: enough for the next header
 class FrameReader:
     __slots__ = (
         "_end", "_filled", "_message", "_needed", "_on_frame", "_payload", "_pool", "_prefix", "_start",
-        "_view", "_was_direct", "_wire", "drained", "may_receive", "received_total",
+        "_view", "_was_direct", "_wire", "drained", "may_receive", "on_allocated", "received_total",
     )  # fmt: skip
 
     def __init__(self, wire: FrameCodec, pool: BufferPool, on_frame: OnFrame) -> None:
@@ -41,6 +41,8 @@ class FrameReader:
         self.received_total = 0
         self.may_receive: Callable[[int], bool] | None = None
         """Decides whether a large payload of the given size is read now. Otherwise, `parse` stops early."""
+        self.on_allocated: Callable[[], None] | None = None
+        """Called when `receive` allocates its buffer, which reveals the first input after `drop`."""
         self.drained = False
         """Whether the last `receive` was short, so that the socket is probably empty."""
         self._view = memoryview(b"")  # allocated lazily, so silent connections use no memory
@@ -58,6 +60,10 @@ class FrameReader:
     def is_inside_frame(self) -> bool:
         """Whether a frame has been only partly received."""
         return self._end > self._start or self._payload is not None
+
+    @property
+    def buffer_bytes(self) -> int:
+        return self._view.nbytes
 
     def find_arriving(self) -> tuple[int, int]:
         """Return the call ID of the partly received frame, or 0, and the bytes that a large payload lacks."""
@@ -144,11 +150,11 @@ class FrameReader:
     def close(self) -> None:
         """Release all buffers and the callback. No frame may be parsed afterwards."""
         self._on_frame = lambda *_: None
-        self.may_receive = None
+        self.may_receive = self.on_allocated = None
         self.drop()
 
     def drop(self) -> None:
-        """Release all buffers. The reader can then be used for a new connection."""
+        """Release all buffers. The reader can then continue between two frames, or on a new connection."""
         payload, self._payload = self._payload, None
         if payload is not None:
             payload.release()
@@ -180,6 +186,8 @@ class FrameReader:
             self._start = self._end = 0
             if size != _RECEIVE_BYTES:  # the first time, or after a frame with a large header
                 self._view = memoryview(bytearray(_RECEIVE_BYTES))
+                if self.on_allocated is not None:
+                    self.on_allocated()
         elif self._needed > size:
             larger = memoryview(bytearray(self._needed))
             larger[: end - start] = view[start:end]

@@ -125,6 +125,8 @@ class FrameWriter:
                     if data.nbytes:
                         stream.encrypt(data)
                         self._n_encrypted += data.nbytes
+                if self._n_encrypted > stream.batch_bytes_peak:
+                    stream.batch_bytes_peak = self._n_encrypted
             if not stream.flush():
                 return "until writable"
             self.sent_total += self._n_encrypted

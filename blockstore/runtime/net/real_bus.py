@@ -34,7 +34,7 @@ import trio
 import zmq
 from zmq.utils import z85
 
-from blockstore.config import BUS_PACK_BYTES_MAX, BUS_PACKS_QUEUED_MAX, HANDSHAKE_SECONDS_MAX
+from blockstore.config import BUS_HANDSHAKE_SECONDS_MAX, BUS_PACK_BYTES_MAX, BUS_PACKS_QUEUED_MAX
 from blockstore.errors import AddressInUse, Busy, Corrupt, InvalidRequest, ProtocolViolation
 from blockstore.ids import NodeId
 from blockstore.runtime.interfaces import BusPeer, Clock, OnBusMessage
@@ -386,7 +386,7 @@ class RealBus:
         """Create a ZeroMQ socket with the bus's timeouts and size limits."""
         socket = self._context.socket(kind)
         socket.setsockopt(zmq.LINGER, 0)
-        socket.setsockopt(zmq.HANDSHAKE_IVL, int(HANDSHAKE_SECONDS_MAX * 1_000))
+        socket.setsockopt(zmq.HANDSHAKE_IVL, int(BUS_HANDSHAKE_SECONDS_MAX * 1_000))
         socket.setsockopt(zmq.SNDHWM, BUS_PACKS_QUEUED_MAX)
         socket.setsockopt(zmq.RCVHWM, BUS_PACKS_QUEUED_MAX)
         socket.setsockopt(zmq.MAXMSGSIZE, BUS_PACK_BYTES_MAX + CURVE_BYTES)

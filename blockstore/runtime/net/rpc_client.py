@@ -19,9 +19,11 @@ import trio
 from blockstore.config import (
     CALLS_PER_CONNECTION_MAX,
     CONNECT_SECONDS_MAX,
+    LOCAL_OPENING_SECONDS_MAX,
     OPENING_SECONDS_MAX,
     QUEUED_BYTES_PER_CONNECTION_MAX,
     RECONNECT_SECONDS_MIN,
+    STALL_CHECK_SECONDS,
 )
 from blockstore.errors import (
     BlockStoreError,
@@ -66,6 +68,7 @@ from blockstore.runtime.net.peer_identity import (
 )
 from blockstore.runtime.net.result_pool import ResultPool
 from blockstore.runtime.net.rpc_socket import RpcSocket, TrafficCounters
+from blockstore.runtime.net.seed_connections import take_seed_connection
 from blockstore.runtime.net.socket_errors import translate_socket_error
 from blockstore.runtime.net.sockets import (
     allow_backpressure,
@@ -126,8 +129,13 @@ class RealNetwork:
         """Return the channel to `address`, creating it on first use."""
         lane = self._channels.get(address)
         if lane is None:
-            lane = self._channels[address] = RealChannel(self, address)
+            adopted = take_seed_connection(self._channels, address, self.host_id)
+            lane = self._channels[address] = adopted or RealChannel(self, address)
         return lane
+
+    def has_connection(self) -> bool:
+        """Return True if a server has accepted a connection that is still open or in its handshake."""
+        return any(connection.is_accepted for connection in self._channels.values())
 
     def metrics(self) -> Iterator[Metric]:
         """Return the traffic metrics of the outgoing connections."""
@@ -155,6 +163,7 @@ class RealChannel:
     __slots__ = (
         "_calls",
         "_clock",
+        "_dialed_at",
         "_got_response",
         "_is_shared",
         "_last_error",
@@ -164,10 +173,12 @@ class RealChannel:
         "_socket",
         "_wire",
         "address",
+        "is_accepted",
     )  # fmt: skip
 
     def __init__(self, network: RealNetwork, address: Address) -> None:
         self.address = address
+        self.is_accepted = False
         self._network = network
         self._clock = network.clock
         self._wire = network.wire
@@ -176,7 +187,7 @@ class RealChannel:
         self._is_shared = False  # calls have overlapped since the channel was last idle
         self._got_response = False
         self._refusal: BlockStoreError | None = None  # the error in the peer's CLOSING frame
-        self._not_before = -math.inf
+        self._not_before = self._dialed_at = -math.inf
         self._last_error: BlockStoreError = ConnectionLost("")
 
     @property
@@ -188,6 +199,16 @@ class RealChannel:
     def rpc_socket(self) -> RpcSocket | None:
         """The socket, or None if the channel is neither connected nor connecting."""
         return self._socket
+
+    @property
+    def stream(self) -> Stream | None:
+        """The byte stream, while it is connected."""
+        return None if self._socket is None else self._socket.stream
+
+    def end(self, reason: BlockStoreError) -> None:
+        """Close the connection, if any."""
+        if self._socket is not None:
+            self._socket.end(reason)
 
     def post(
         self, message: Message, payload: Sequence[Buffer], deadline: CallDeadline, on_answer: OnResponse
@@ -264,7 +285,7 @@ class RealChannel:
         self._refusal = None
         if not network.start_soon(self._run):
             return None
-        self._socket = lane_socket
+        self._socket, self._dialed_at = lane_socket, self._clock.now()
         if network.hello is not None and not self.address.meant:  # otherwise `_greet` sends the hello
             lane_socket.send(self._wire.encode(HELLO, 0, network.hello, 0, 0))
         return lane_socket
@@ -296,7 +317,7 @@ class RealChannel:
         elif self._refusal is None and isinstance(reason, PermissionDenied | ProtocolViolation):
             reason = type(reason)(f"{self.address}: {reason}")
         lane_socket.end(reason)
-        self._socket = None
+        self._socket, self.is_accepted = None, False
         self._network.traffic.end(lane_socket)
         if not self._got_response:
             if not self._network.neighbour:  # a local store has no alternative node, and retrying is cheap
@@ -320,24 +341,33 @@ class RealChannel:
             sock = await connect_tcp(address.host, address.port)
         if sock is None:
             raise ConnectionLost(f"the connection timed out after {CONNECT_SECONDS_MAX} s")
+        self._on_opening_step()
         return await self._handshake(sock, must_say_who=False)
+
+    def _on_opening_step(self) -> None:
+        """Count a step as progress of the waiting calls, unless it was as fast as a frozen peer's kernel."""
+        now = self._clock.now()
+        if self._socket is not None and now - self._dialed_at > STALL_CHECK_SECONDS:
+            self._socket.flow.heard_at = now
 
     async def _handshake(self, sock: socket.socket, *, must_say_who: bool) -> Stream:
         """Perform the TLS or hello handshake that identifies both sides. Close the socket on failure."""
         network = self._network
-        with trio.move_on_after(OPENING_SECONDS_MAX):
+        self.is_accepted = True
+        seconds = LOCAL_OPENING_SECONDS_MAX if sock.family == socket.AF_UNIX else OPENING_SECONDS_MAX
+        with trio.move_on_after(seconds):
             if network.ssl_context is not None:
                 return await self._secure(sock, network.ssl_context)
             if network.hello is not None and self.address.meant:
                 await self._greet(sock, HelloExchange(self._wire, network.hello, self.address), must_say_who)
             return sock
-        raise ConnectionLost(f"the handshake timed out after {OPENING_SECONDS_MAX} s")
+        raise ConnectionLost(f"the handshake timed out after {seconds} s")
 
     async def _secure(self, sock: socket.socket, context: ssl.SSLContext) -> Stream:
         """Perform the TLS handshake, verify the server and return the TLS socket."""
         check_server, address = self._network.check_server, self.address
         secured = TlsStream(sock, context, address.host)
-        await complete_handshake(secured)
+        await complete_handshake(secured, on_heard=self._on_opening_step)
         try:
             check_certificate(address, secured.session)
             if check_server is not None:

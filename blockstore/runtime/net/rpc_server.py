@@ -1,13 +1,19 @@
-"""The RPC server, which accepts and sweeps connections."""
+"""The RPC server, which accepts and sweeps connections.
+
+A connection is unauthenticated, active or idle. Idle ones are not swept and have no receive buffers.
+
+Clients beyond the limit are admitted to a reserve, which serves only some requests and fails the others with
+an error that names the limit. Its oldest connection makes room for a new one. Nodes have no limit.
+"""
 
 from __future__ import annotations
 
 import errno
-import math
 import socket
 import ssl
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import count, islice
 from types import TracebackType
 from typing import Any, Final, Self
 
@@ -15,17 +21,14 @@ import trio
 
 from blockstore.config import (
     CALLS_PER_CONNECTION_MAX,
-    CONNECTIONS_MAX,
-    HANDSHAKE_SECONDS_MAX,
+    CONNECTION_BYTES,
     STALL_CHECK_SECONDS,
     STALL_SECONDS_MAX,
-    UNAUTHENTICATED_CONNECTIONS_MAX,
 )
 from blockstore.errors import (
     BlockStoreError,
-    Busy,
 )
-from blockstore.metrics import Metric
+from blockstore.metrics import Metric, counter, gauge
 from blockstore.runtime.buffers import BufferPool
 from blockstore.runtime.handler_errors import log
 from blockstore.runtime.interfaces import (
@@ -34,16 +37,19 @@ from blockstore.runtime.interfaces import (
     FindProgress,
     FrameCodec,
     Handler,
-    Message,
+    IncomingCall,
     Peer,
     find_no_progress,
 )
 from blockstore.runtime.loop.deadline_sweeper import DeadlineSweeper
 from blockstore.runtime.loop.owned_nursery import OwnedNursery
+from blockstore.runtime.machine.malloc_tuning import release_freed_memory
+from blockstore.runtime.net.connection_budget import ConnectionBudget
+from blockstore.runtime.net.idle_connections import IdleConnections
 from blockstore.runtime.net.listening import ListeningSockets, close_socket
 from blockstore.runtime.net.receive_gate import ReceiveGate
 from blockstore.runtime.net.rpc_socket import TrafficCounters
-from blockstore.runtime.net.server_connection import RpcServerConnection
+from blockstore.runtime.net.server_connection import Authorize, RpcServerConnection
 from blockstore.runtime.net.sockets import (
     is_trusted_peer,
     peer_process,
@@ -51,8 +57,10 @@ from blockstore.runtime.net.sockets import (
     tune_unix,
 )
 
-Authorize = Callable[[bytes | None, Message | None], Peer]
-"""Identifies a client by its certificate (DER) or, without TLS, its hello. Raises PermissionDenied."""
+_HANDSHAKES_PER_TICK: Final = 4
+"""A step of a TLS handshake takes several milliseconds, and hundreds in a row would delay heartbeats."""
+
+_CLOSES_PER_SWEEP: Final = 256
 
 _ACCEPT_PAUSE_SECONDS: Final = 0.5
 """The pause after `accept` fails, usually for lack of descriptors. New connections wait in the backlog."""
@@ -71,15 +79,16 @@ class RealListener:
         wire: FrameCodec,
         ssl_context: ssl.SSLContext | None = None,
         pool: BufferPool | None = None,
-        connections_max: int = CONNECTIONS_MAX,
-        unauthenticated_max: int = UNAUTHENTICATED_CONNECTIONS_MAX,
+        budget: ConnectionBudget | None = None,
+        may_use_reserve: Callable[[IncomingCall], bool] = lambda _: False,
         calls_max: int = CALLS_PER_CONNECTION_MAX,
         local_only: bool = False,
         find_progress: FindProgress = find_no_progress,
     ) -> None:
         """Create a server.
 
-        With `local_only`, it has no TCP port and admits only users with file access.
+        With `local_only`, it has no TCP port and admits only users with file access. It then closes no
+        idle connection, because an embedded store knows its other processes by them.
         """
         self.address = address
         self.handler = handler
@@ -94,9 +103,15 @@ class RealListener:
         self.connections: dict[RpcServerConnection, None] = {}  # in order of arrival
         self.unauthenticated: dict[RpcServerConnection, None] = {}
         self._neighbours_only = local_only
-        self._connections_max = connections_max
-        self._unauthenticated_max = unauthenticated_max
-        self._refused = 0  # connections rejected over the limit since the last log line
+        self.active: dict[RpcServerConnection, None] = {}
+        self.budget = budget or ConnectionBudget()
+        self.handshake_pacing = trio.Semaphore(_HANDSHAKES_PER_TICK)
+        self._handshake_waiters = trio.lowlevel.ParkingLot()
+        self._clients: set[RpcServerConnection] = set()
+        self._reserve: dict[RpcServerConnection, None] = {}
+        self._idle = IdleConnections[RpcServerConnection]()
+        self._may_use_reserve = may_use_reserve
+        self._buffer_bytes = 0
         self.traffic = TrafficCounters("server")
         self._tasks = OwnedNursery()
         self._listening = ListeningSockets()
@@ -129,12 +144,74 @@ class RealListener:
                 connection.refuse(reason)
 
     def metrics(self) -> Iterator[Metric]:
-        """Return the traffic metrics of the incoming connections."""
-        return self.traffic.metrics(connection.rpc_socket for connection in self.connections)
+        """Yield the metrics of the incoming connections."""
+        yield from self.traffic.metrics(connection.rpc_socket for connection in self.connections)
+        yield gauge("client_connections", "Open connections of clients.", len(self._clients))
+        yield gauge("client_connections_max", "The limit for client connections.", self.budget.clients_max)
+        yield counter("client_refusals_total", "Refusals at the connection limit.", self.budget.n_refusals)
+
+    def admit(self, connection: RpcServerConnection, peer: Peer) -> None:
+        """Admit an authenticated connection, to the reserve if necessary."""
+        if peer.role != "node" and not self._try_add_client(connection):
+            if len(self._reserve) >= self.budget.transient_max:
+                oldest = next(iter(self._reserve))
+                del self._reserve[oldest]
+                oldest.abort(self.budget.refuse(oldest.name, self.clock.now()))
+            self._reserve[connection] = None
+            connection.handler = partial(self._handle_in_reserve, connection)
+        self._end_handshake(connection)
+
+    def activate(self, connection: RpcServerConnection) -> bool:
+        """Include a connection in the sweeps. Return False if it already is."""
+        if connection in self.active:
+            return False
+        self.active[connection] = None
+        self._idle.discard(connection)
+        self._sweep_soon()
+        return True
+
+    def remove(self, connection: RpcServerConnection) -> None:
+        """Forget a connection that has ended."""
+        for connections in (self.connections, self.active, self._reserve):
+            connections.pop(connection, None)
+        self._clients.discard(connection)
+        self._idle.discard(connection)
+        self._end_handshake(connection)
+        self._count_buffers(connection, 0)
+        self.traffic.end(connection.rpc_socket)
+        self._sweep_soon()
+
+    def _try_add_client(self, connection: RpcServerConnection) -> bool:
+        has_room = len(self._clients) < self.budget.clients_max
+        if has_room:
+            self._clients.add(connection)
+        return has_room
+
+    def _handle_in_reserve(self, connection: RpcServerConnection, call: IncomingCall) -> None:
+        """Serve a call if it may use the reserve, or if there is now room for another client."""
+        if self._try_add_client(connection):
+            self._reserve.pop(connection, None)
+            connection.handler = self.handler
+        elif not self._may_use_reserve(call):
+            call.payload.release()
+            call.fail(self.budget.refuse(connection.name, self.clock.now()))
+            return
+        self.handler(call)
+
+    def _end_handshake(self, connection: RpcServerConnection) -> None:
+        self.unauthenticated.pop(connection, None)
+        self._handshake_waiters.unpark_all()
+
+    def _is_crowded(self) -> bool:
+        return len(self.unauthenticated) >= self.budget.transient_max
 
     async def _accept(self, listening: socket.socket) -> None:
         """Accept connections until cancelled, refusing untrusted local peers if required."""
-        while True:
+        for n_tries in count():
+            if n_tries % _HANDSHAKES_PER_TICK == 0:
+                await trio.lowlevel.checkpoint()
+            while self._is_crowded():
+                await self._handshake_waiters.park()
             try:
                 sock, sockaddr = self._listening.accept(listening)
             except BlockingIOError:
@@ -151,24 +228,9 @@ class RealListener:
                 )
                 close_socket(sock)
             else:
-                self._admit(sock, sockaddr)
-            await trio.lowlevel.checkpoint()
+                self._start_connection(sock, sockaddr)
 
-    def _admit(self, sock: socket.socket, sockaddr: Any) -> None:
-        """Start serving an accepted socket, or close it if the connection limit is reached."""
-        if len(self.connections) >= self._connections_max:
-            if not self._refused:
-                log.warning(
-                    "peer %s: refused, the limit of %d connections is reached",
-                    _describe_peer(sock, sockaddr),
-                    len(self.connections),
-                )
-            self._refused += 1
-            close_socket(sock)
-            return
-        if len(self.unauthenticated) >= self._unauthenticated_max:
-            oldest = next(iter(self.unauthenticated))
-            oldest.abort(Busy(f"{len(self.unauthenticated)} connections have not completed the handshake"))
+    def _start_connection(self, sock: socket.socket, sockaddr: Any) -> None:
         try:
             sock.setblocking(False)
             if sock.family == socket.AF_UNIX:
@@ -183,22 +245,40 @@ class RealListener:
         self.unauthenticated[connection] = None
         if not self._tasks.start_soon(connection.run):
             close_socket(sock)
+        self._sweep_soon()
+
+    def _sweep_soon(self) -> None:
         self._sweeper.schedule(self.clock.now() + STALL_CHECK_SECONDS)
 
     def _sweep(self, now: float) -> float:
-        """Abort stalled connections, log refusals and return the time of the next sweep."""
-        # After a long gap, this process itself was paused and has not yet read the pending handshakes.
-        if now - self._swept > HANDSHAKE_SECONDS_MAX / 2:
-            for unauthenticated in self.unauthenticated:
-                unauthenticated.reset_handshake_timer(now)
+        """Send pulses, close stalled and idle connections, and return the time of the next sweep."""
         seconds, self._swept = min(now - self._swept, STALL_SECONDS_MAX), now
+        for connection in self.unauthenticated:
+            # After a long gap, this process itself was paused and has not yet read the pending handshakes.
+            if seconds > 4 * STALL_CHECK_SECONDS:
+                connection.reset_handshake_timer(now)
+            connection.check_handshake(now, is_crowded=self._is_crowded())
         self.gate.admit()
-        for connection in list(self.connections):
-            connection.sweep(now, seconds)
-        if self._refused > 1:
-            log.warning("refused %d more connections", self._refused - 1)
-        self._refused = 0
-        return now + STALL_CHECK_SECONDS if self.connections else math.inf
+        for connection in list(self.active):
+            if connection.sweep(now, seconds):
+                self._deactivate(connection, now)
+            self._count_buffers(connection, connection.rpc_socket.buffer_bytes)
+        for connection in islice(self._idle.take_excess(now), _CLOSES_PER_SWEEP):
+            connection.close_idle()
+        has_dropped = self.budget.record_memory(len(self.connections) * CONNECTION_BYTES + self._buffer_bytes)
+        if has_dropped and not self._neighbours_only:
+            release_freed_memory()
+        return now + STALL_CHECK_SECONDS if self.active or self.unauthenticated else self._idle.next_expiry
+
+    def _deactivate(self, connection: RpcServerConnection, now: float) -> None:
+        del self.active[connection]
+        connection.rpc_socket.free_buffers()
+        if not self._neighbours_only and (connection in self._clients or connection in self._reserve):
+            self._idle.add(connection, connection.rpc_socket.buffer_bytes, now)
+
+    def _count_buffers(self, connection: RpcServerConnection, n_bytes: int) -> None:
+        self._buffer_bytes += n_bytes - connection.counted_bytes
+        connection.counted_bytes = n_bytes
 
 
 serve_rpc = RealListener

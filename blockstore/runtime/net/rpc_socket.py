@@ -37,8 +37,8 @@ from blockstore.runtime.net.flow_monitor import FlowMonitor, describe_send_stall
 from blockstore.runtime.net.frame_reader import FrameReader, OnFrame
 from blockstore.runtime.net.frame_writer import FrameWriter
 from blockstore.runtime.net.socket_errors import translate_socket_error
-from blockstore.runtime.net.sockets import linger
-from blockstore.runtime.net.tls_stream import Stream, socket_of
+from blockstore.runtime.net.sockets import linger, unacknowledged_bytes
+from blockstore.runtime.net.tls_stream import Stream, TlsStream, socket_of
 
 _TICK_BYTES: Final = 4 * MiB  # bytes received before yielding to other tasks
 
@@ -84,11 +84,13 @@ class RpcSocket:
         farewell: Callable[[BlockStoreError], bytes] | None = None,
         now: Callable[[], float] | None = None,
         may_receive: Callable[[int], bool] | None = None,
+        on_input: Callable[[], None] | None = None,
     ) -> None:
         """Create an unconnected socket.
 
         A server passes `farewell`, which encodes the final frame that explains a refusal, and `may_receive`
-        (see `FrameReader`), which sets `is_gated` if it declines. A client passes its clock.
+        (see `FrameReader`), which sets `is_gated` if it declines. Its `on_input` is called for the first
+        input after `free_buffers`. A client passes its clock.
         """
         self.is_gated = False
         self._now = now
@@ -97,7 +99,7 @@ class RpcSocket:
         self._pauses = pauses
         self._closing_frame = farewell
         self._inbox = FrameReader(wire, pool, on_frame)
-        self._inbox.may_receive = may_receive
+        self._inbox.may_receive, self._inbox.on_allocated = may_receive, on_input
         self._outbox = FrameWriter()
         self._step = current_step()
         self._sock: Stream | None = None  # set while connected
@@ -127,6 +129,28 @@ class RpcSocket:
     @property
     def sent_bytes(self) -> int:
         return self._outbox.sent_total
+
+    @property
+    def stream(self) -> Stream | None:
+        """The byte stream, while it is connected."""
+        return self._sock
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether the connection is open, no frame is arriving, and the peer has received all output."""
+        sock = self._sock
+        return not (sock is None or self.is_inside_frame or self.queued_bytes or unacknowledged_bytes(sock))
+
+    @property
+    def buffer_bytes(self) -> int:
+        """An estimate of the receive buffer and the grown TLS buffers."""
+        return self._inbox.buffer_bytes + (self._sock.grown_bytes if isinstance(self._sock, TlsStream) else 0)
+
+    def free_buffers(self) -> None:
+        """Free the receive buffers of a drained connection."""
+        self._inbox.drop()
+        if isinstance(self._sock, TlsStream):
+            self._sock.shrink()
 
     def send(
         self,
@@ -249,7 +273,8 @@ class RpcSocket:
                 flow.heard_at = now()
             try:
                 received = inbox.receive(sock)
-            except BlockingIOError:
+            except BlockingIOError as error:
+                error.__traceback__ = None  # Its frames would keep freed buffers alive.
                 await trio.lowlevel.wait_readable(sock)
                 quota = _TICK_BYTES
                 continue

@@ -13,14 +13,17 @@ from __future__ import annotations
 import socket
 import ssl
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 import trio
 
 from blockstore.config import (
+    CROWDED_HANDSHAKE_FRACTION,
+    DEADLINE_SWEEP_SECONDS,
     HANDSHAKE_SECONDS_MAX,
     OPENING_SECONDS_MAX,
     QUEUED_BYTES_PER_CONNECTION_MAX,
+    QUIET_SECONDS,
     RECEIVED_BYTES_PER_CONNECTION_MAX,
 )
 from blockstore.error_codes import credentials_required, describe
@@ -32,6 +35,7 @@ from blockstore.errors import (
     PermissionDenied,
     ProtocolViolation,
 )
+from blockstore.runtime.buffers import BufferPool
 from blockstore.runtime.cycles import weak_callback
 from blockstore.runtime.handler_errors import dispatch_call, has_advanced, log
 from blockstore.runtime.interfaces import (
@@ -40,8 +44,12 @@ from blockstore.runtime.interfaces import (
     REQUEST,
     RESPONSE,
     Buffer,
+    Clock,
     ExpectedRefusal,
+    FindProgress,
+    FrameCodec,
     FramePrefix,
+    Handler,
     Message,
     Payload,
     Peer,
@@ -49,17 +57,40 @@ from blockstore.runtime.interfaces import (
 )
 from blockstore.runtime.net.frame_writer import buffer_bytes
 from blockstore.runtime.net.listening import close_socket
+from blockstore.runtime.net.receive_gate import ReceiveGate
 from blockstore.runtime.net.rpc_socket import RpcSocket
 from blockstore.runtime.net.socket_errors import NOT_TLS, translate_socket_error
 from blockstore.runtime.net.sockets import (
     complete_handshake,
+    pace,
 )
 from blockstore.runtime.net.tls_stream import Stream, TlsStream
 
-if TYPE_CHECKING:
-    from blockstore.runtime.net.rpc_server import RealListener
+Authorize = Callable[[bytes | None, Message | None], Peer]
+"""Identifies a client by its certificate (DER) or, without TLS, its hello. Raises PermissionDenied."""
 
 _REFUSALS: Final = (PermissionDenied, ProtocolViolation, InvalidRequest)
+
+
+class ConnectionHost(Protocol):
+    """What a connection needs from its listener."""
+
+    authorize: Authorize
+    calls_max: int
+    clock: Clock
+    find_progress: FindProgress
+    gate: ReceiveGate
+    handler: Handler
+    handshake_pacing: trio.Semaphore
+    pool: BufferPool
+    ssl_context: ssl.SSLContext | None
+    wire: FrameCodec
+
+    def admit(self, connection: RpcServerConnection, peer: Peer) -> None: ...
+
+    def activate(self, connection: RpcServerConnection) -> bool: ...
+
+    def remove(self, connection: RpcServerConnection) -> None: ...
 
 
 class RpcServerConnection:
@@ -67,6 +98,7 @@ class RpcServerConnection:
 
     __slots__ = (
         "__weakref__",
+        "_busy_at",
         "_calls",
         "_gate_steps",
         "_is_admitted",
@@ -81,17 +113,21 @@ class RpcServerConnection:
         "_sock",
         "_swept_call_id",
         "_wire",
+        "counted_bytes",
+        "handler",
         "name",
         "peer",
     )
 
-    def __init__(self, listener: RealListener, sock: socket.socket, name: str) -> None:
+    def __init__(self, listener: ConnectionHost, sock: socket.socket, name: str) -> None:
         self.peer: Peer | None = None
+        self.handler = listener.handler
+        self.counted_bytes = 0  # its part of the listener's sum of buffers
         self._listener = listener
         self._wire = listener.wire
         self._sock = sock
         self.name = name
-        self._since = self._last_received = listener.clock.now()
+        self._since = self._last_received = self._busy_at = listener.clock.now()
         self._calls: dict[RealCall, None] = {}
         self._last_call_id = self._swept_call_id = self._gate_steps = 0
         self._is_admitted = False  # the gate has admitted the next payload
@@ -105,6 +141,7 @@ class RpcServerConnection:
             pauses=True,
             farewell=weak_callback(self._closing_frame),
             may_receive=self._may_receive,
+            on_input=self._on_input,
         )
 
     async def run(self) -> None:
@@ -117,10 +154,9 @@ class RpcServerConnection:
             self._log_close(self._rpc_socket.reason)
         finally:
             close_socket(self._sock)  # already closed, unless something failed in between
-            listener.connections.pop(self, None)
             listener.gate.leave(self._on_admitted)
-            listener.unauthenticated.pop(self, None)
-            listener.traffic.end(self._rpc_socket)
+            listener.remove(self)
+            self.handler = listener.handler  # Another one may refer to this connection.
             self._rpc_socket.drop()
 
     @property
@@ -129,30 +165,51 @@ class RpcServerConnection:
 
     def refuse(self, reason: BlockStoreError) -> None:
         """Send the reason to the peer and close the connection."""
-        self._listener.unauthenticated.pop(self, None)
         self._rpc_socket.refuse(reason)
 
     def abort(self, reason: BlockStoreError) -> None:
         """Close the connection without notifying the peer."""
-        self._listener.unauthenticated.pop(self, None)
         self._rpc_socket.end(reason)
         self._opening.cancel()
 
     def reset_handshake_timer(self, now: float) -> None:
         self._since = self._last_received = now
 
-    def sweep(self, now: float, seconds: float) -> None:
-        """Abort a connection whose handshake or traffic has stalled, or report the last `seconds` to it."""
-        if self.peer is None and now > min(
-            self._last_received + HANDSHAKE_SECONDS_MAX, self._since + OPENING_SECONDS_MAX
-        ):
+    def check_handshake(self, now: float, *, is_crowded: bool) -> None:
+        """Abort a handshake that is silent or takes too long."""
+        used = max(
+            (now - self._last_received) / HANDSHAKE_SECONDS_MAX, (now - self._since) / OPENING_SECONDS_MAX
+        )
+        if used > (CROWDED_HANDSHAKE_FRACTION if is_crowded else 1):
             self.abort(
                 ProtocolViolation(f"the peer did not complete the handshake within {now - self._since:.1f} s")
             )
-        elif stall := self._rpc_socket.find_stall(now):
+
+    def sweep(self, now: float, seconds: float) -> bool:
+        """Abort a stalled connection, or report the last `seconds` to it. Return True if it is idle."""
+        if now - self._since < DEADLINE_SWEEP_SECONDS:  # Its own activation has woken the sweeper.
+            return False
+        if stall := self._rpc_socket.find_stall(now):
             self.abort(stall)
-        elif self.peer is not None:
-            self._send_pulse(min(seconds, now - self._since))
+            return False
+        self._send_pulse(min(seconds, now - self._since))
+        if self._calls or self._rpc_socket.flow.has_moved or not self._rpc_socket.is_drained:
+            self._busy_at = now
+        return now - self._busy_at > QUIET_SECONDS
+
+    def close_idle(self) -> None:
+        """Close an idle connection, unless a request has just arrived.
+
+        There is no closing frame, because released clients would return it as the result of their next call.
+        """
+        try:
+            self._sock.recv(1, socket.MSG_PEEK)
+        except OSError:
+            self.abort(ConnectionLost("the connection was idle"))
+
+    def _on_input(self) -> None:
+        if self.peer is not None and self._listener.activate(self):
+            self._since = self._busy_at = self._listener.clock.now()
 
     def _send_pulse(self, seconds: float) -> None:
         """Send a pulse if a request is pending or arriving."""
@@ -226,10 +283,16 @@ class RpcServerConnection:
         if context is None:
             return self._sock
         secured: TlsStream | None = None
+        pacing = self._listener.handshake_pacing
         with self._opening:
             try:
+                await trio.lowlevel.wait_readable(self._sock)  # A silent connection needs no TLS state.
+                self._on_received()
+                await pace(pacing)
                 stream = TlsStream(self._sock, context, server_side=True)
-                await complete_handshake(stream, on_failure=self._on_tls_failure, on_heard=self._on_received)
+                await complete_handshake(
+                    stream, on_failure=self._on_tls_failure, on_heard=self._on_received, pacing=pacing
+                )
                 secured = stream
             except OSError as error:
                 self._rpc_socket.end(translate_socket_error(error))
@@ -256,9 +319,10 @@ class RpcServerConnection:
             raise PermissionDenied("Authentication failed with an internal error.").with_remedy(
                 "See the node's log."
             ) from error
-        self.peer = peer
         self.name = f"{peer} at {self.name}"
-        self._listener.unauthenticated.pop(self, None)
+        self._listener.admit(self, peer)
+        self.peer = peer
+        self._on_input()
 
     def _on_tls_failure(self, error: ssl.SSLError) -> bytes:
         """Log a TLS failure. Return a frame that demands credentials if the peer does not use TLS."""
@@ -277,7 +341,7 @@ class RpcServerConnection:
         if self._is_close_logged:
             return
         self._is_close_logged = True
-        if reason is None or isinstance(reason, ConnectionLost):
+        if reason is None or isinstance(reason, ConnectionLost | Busy):  # The budget logs refusals.
             log.debug("peer %s: closed: %s", self.name, reason)
         else:
             log.warning("peer %s: connection closed: %s", self.name, describe(reason))
@@ -312,7 +376,7 @@ class RpcServerConnection:
             self, prefix.call_id, peer, message, payload, held_bytes, now + prefix.budget_ms / 1000, now
         )
         self._calls[call] = None
-        dispatch_call(listener.handler, call)
+        dispatch_call(self.handler, call)
 
 
 class RealCall:

@@ -36,7 +36,7 @@ _TCP_RTO_MAX_MS: Final = 44
 UNSENT_BYTES_MAX: Final = 512 * KiB
 """What TCP may queue beyond the bytes in transit. A request can be withdrawn until the kernel has it."""
 
-_BACKLOG: Final = 1_024
+_BACKLOG: Final = 4_096  # the default of net.core.somaxconn
 _SUN_PATH_BYTES_MAX: Final = 107  # unix(7): 108 with the final NUL
 
 
@@ -111,8 +111,12 @@ async def complete_handshake(
     *,
     on_failure: Callable[[ssl.SSLError], bytes] | None = None,
     on_heard: Callable[[], None] = lambda: None,
+    pacing: trio.Semaphore | None = None,
 ) -> None:
-    """Perform the handshake of a TLS socket or stream, and close it on failure. See `tls_handshake`."""
+    """Perform the handshake of a TLS socket or stream, and close it on failure. See `tls_handshake`.
+
+    `pacing` limits how many handshakes advance in one tick of the loop.
+    """
     try:
         while True:
             try:
@@ -121,6 +125,8 @@ async def complete_handshake(
             except ssl.SSLWantReadError:
                 await trio.lowlevel.wait_readable(secured)
                 on_heard()
+                if pacing is not None:
+                    await pace(pacing)
             except ssl.SSLWantWriteError:
                 await trio.lowlevel.wait_writable(secured)
     except BaseException as error:
@@ -137,6 +143,12 @@ async def complete_handshake(
             trio.lowlevel.notify_closing(secured)
             secured.close()
         raise
+
+
+async def pace(pacing: trio.Semaphore) -> None:
+    """Wait so that only as many tasks continue per tick as the semaphore has tokens."""
+    async with pacing:
+        await trio.lowlevel.checkpoint()
 
 
 async def linger(sock: socket.socket) -> None:

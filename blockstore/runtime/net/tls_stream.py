@@ -26,13 +26,15 @@ BATCH_BYTES: Final = 256 * KiB
 _RECEIVE_BYTES_MAX: Final = BATCH_BYTES + 4 * KiB
 """A batch with its record headers fits, so that one `recv` neither splits a record nor needs a second."""
 
+_IDLE_SCRATCH_BYTES: Final = 512
+
 
 class TlsStream:
     """A TLS connection that owns a connected, non-blocking socket. No method blocks."""
 
     __slots__ = (
         "_error", "_incoming", "_is_closed_by_peer", "_is_established", "_outgoing", "_scratch", "_tls",
-        "_unsent", "_was_short", "received_total", "sock",
+        "_unsent", "_was_short", "batch_bytes_peak", "fill_bytes_peak", "received_total", "sock",
     )  # fmt: skip
 
     def __init__(
@@ -46,6 +48,7 @@ class TlsStream:
         """Take ownership of `sock`. `server_name` is used only if the context checks host names."""
         self.sock = sock
         self.received_total = 0  # bytes of ciphertext
+        self.batch_bytes_peak = self.fill_bytes_peak = 0  # `FrameWriter` maintains the first
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         try:
             self._tls = context.wrap_bio(
@@ -71,6 +74,16 @@ class TlsStream:
     def session(self) -> ssl.SSLObject:
         """The TLS session, which has the peer's certificate after the handshake."""
         return self._tls
+
+    @property
+    def grown_bytes(self) -> int:
+        """An estimate of the memory that large transfers have permanently added to OpenSSL's buffers."""
+        n_bytes = self.batch_bytes_peak + self.fill_bytes_peak
+        return n_bytes * 4 // 3 if n_bytes > RECORD_BYTES else 0  # BUF_MEM_grow adds a third.
+
+    def shrink(self) -> None:
+        """Free the receive buffer, which grows again on demand."""
+        self._scratch = memoryview(bytearray(_IDLE_SCRATCH_BYTES))
 
     def do_handshake(self) -> None:
         """Advance the handshake, and return once it is complete and sent.
@@ -180,6 +193,7 @@ class TlsStream:
         self._was_short = count < scratch.nbytes
         if not self._was_short and count < _RECEIVE_BYTES_MAX:
             self._scratch = memoryview(bytearray(min(4 * count + 4 * KiB, _RECEIVE_BYTES_MAX)))
+            self.fill_bytes_peak = max(self.fill_bytes_peak, self._scratch.nbytes)
         return count
 
 

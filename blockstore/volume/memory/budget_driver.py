@@ -9,8 +9,9 @@ import trio
 
 from blockstore.metrics import Metric, counter, gauge
 from blockstore.runtime.buffers import BufferPool
+from blockstore.runtime.net.connection_budget import ConnectionBudget
 from blockstore.volume.memory.budget import MemoryBudget
-from blockstore.volume.memory.shares import MemoryShares
+from blockstore.volume.memory.shares import MemoryShares, split_budget
 
 
 class ResizableCache(Protocol):
@@ -37,6 +38,20 @@ class NodeMemory:
         self._blocks, self._buffers = blocks, buffers
         buffers.idle_bytes_max = shares.buffers
         self._has_excess = trio.Event()
+        self._connection_bytes = 0
+
+    def include_connections(self, connections: ConnectionBudget) -> None:
+        """Limit a server's connections by this budget, and let their memory shrink the other shares."""
+        connections.find_bytes_max = lambda: self.budget.shares.connections
+        connections.on_memory_changed = self._set_connection_bytes
+
+    def _set_connection_bytes(self, n_bytes: int) -> None:
+        self._connection_bytes = n_bytes
+        self.set_total(self.budget.shares.total)
+
+    def set_total(self, total_bytes: int) -> None:
+        """Adopt a new budget."""
+        self.resize(split_budget(total_bytes, self._connection_bytes))
 
     def resize(self, shares: MemoryShares) -> None:
         """Adopt new shares. Any excess is evicted or checkpointed in the background."""
@@ -75,6 +90,7 @@ class NodeMemory:
             ("memtables", budget.memtable_bytes, shares.memtables),
             ("queues", budget.queued_bytes, shares.queues),
             ("buffers", self._buffers.idle_bytes, shares.buffers),
+            ("connections", self._connection_bytes, shares.connections),
         ):
             yield gauge(
                 "memory_used_bytes", "Estimated use of a share of the budget.", used_bytes, share=share

@@ -50,6 +50,11 @@ class MemoryShares:
     buffers: int
 
     @property
+    def connections(self) -> int:
+        """The most that connections take from the other shares."""
+        return _connection_bytes_max(self.total)
+
+    @property
     def n_jobs(self) -> int:
         """The number of volumes that may merge runs concurrently, and the number that may pack values."""
         return max(JOBS_MIN, self.total // BYTES_PER_JOB)
@@ -74,10 +79,15 @@ def to_budget_bytes(memory: object) -> int:
     return int(n_bytes)
 
 
-def split_budget(total_bytes: int) -> MemoryShares:
-    """Divide a budget of at least `BUDGET_BYTES_MIN` into shares."""
+def _connection_bytes_max(total_bytes: int) -> int:
+    return (total_bytes - BASE_BYTES) // 2
+
+
+def split_budget(total_bytes: int, connection_bytes: int = 0) -> MemoryShares:
+    """Divide a budget of at least `BUDGET_BYTES_MIN`, less the memory of connections, into shares."""
     assert total_bytes >= BUDGET_BYTES_MIN
-    usable = (total_bytes - BASE_BYTES) * (1 - MARGIN_FRACTION)
+    connection_bytes = min(connection_bytes, _connection_bytes_max(total_bytes))
+    usable = (total_bytes - BASE_BYTES - connection_bytes) * (1 - MARGIN_FRACTION)
     return MemoryShares(
         total=total_bytes,
         values=int(usable * VALUE_FRACTION),

@@ -44,9 +44,6 @@ from blockstore.codec.messages import (
     View,
     VolumeCall,
 )
-from blockstore.config import (
-    UNAUTHENTICATED_CONNECTIONS_MAX,
-)
 from blockstore.daemon.local_cluster import LocalCluster, LocalNode
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, NotOwner
 from blockstore.ids import ChunkId, DiskId, MiB, RequestId, SessionId, VolumeId
@@ -378,7 +375,7 @@ def first_disk(cluster: LocalCluster) -> DiskId:
 
 
 def test_silent_and_half_open_connections_are_closed(cluster: LocalCluster, writer: Bundle) -> None:
-    """Of 500 silent or stalled handshakes, the oldest are evicted and the rest time out."""
+    """All of 500 silent or stalled handshakes time out."""
     node = cluster.nodes[0]
     host, _, port = node.address.rpartition(":")
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -398,8 +395,6 @@ def test_silent_and_half_open_connections_are_closed(cluster: LocalCluster, writ
             except ConnectionError:
                 pass
         assert len(log.wait("WARNING", "connection closed", "handshake", n=500)) == 500
-        gone_for_others = len(log.lines("connections have not"))  # The rest timed out.
-        assert gone_for_others >= UNAUTHENTICATED_CONNECTIONS_MAX
 
 
 def test_trickling_client_is_disconnected(cluster: LocalCluster, writer: Bundle) -> None:

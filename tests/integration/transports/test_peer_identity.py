@@ -107,7 +107,7 @@ def test_unix_socket_of_another_node_is_skipped(host: SharedHost) -> None:
 
 def test_silent_unix_socket_is_skipped(host: SharedHost, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (rpc_client, blocking_handshake):
-        monkeypatch.setattr(module, "OPENING_SECONDS_MAX", 1.5)  # It also limits the TCP handshake.
+        monkeypatch.setattr(module, "LOCAL_OPENING_SECONDS_MAX", 0.2)
     ours = host.node("ours")
     with socket.socket(socket.AF_UNIX) as silent, host.serving(ours) as expected:
         silent.bind(host.path)

@@ -24,26 +24,36 @@ from fastcrc import crc32
 from blockstore.codec.frame import PREFIX_BYTES, FrameWire
 from blockstore.codec.messages import Failed, FetchEvents, Hello, Ok, Ping
 from blockstore.config import (
-    HANDSHAKE_SECONDS_MAX,
-    OPENING_SECONDS_MAX,
     STALL_CHECK_SECONDS,
 )
 from blockstore.error_codes import ErrorCode, code_of, describe
 from blockstore.errors import BlockStoreError, Busy, ConnectionLost, PermissionDenied
 from blockstore.ids import KiB, MiB
-from blockstore.runtime.interfaces import CLOSING, HELLO, REQUEST, RESPONSE, Address, IncomingCall
+from blockstore.runtime.interfaces import CLOSING, HELLO, REQUEST, RESPONSE, Address, IncomingCall, Pulse
+from blockstore.runtime.net import connection_budget, flow_monitor, rpc_client, server_connection, sockets
 from blockstore.runtime.net.rpc_client import RealNetwork
 from blockstore.runtime.net.rpc_server import RealListener, serve_rpc
 from blockstore.runtime.net.sockets import tls_handshake
 from tests.support.certificates import ThrowawayAuthority
 from tests.support.rpc_harness import HELLO as HELLO_MESSAGE
 from tests.support.rpc_harness import RpcHarness
-from tests.support.waiting import LIMIT_SECONDS, async_wait_until
+from tests.support.waiting import LIMIT_SECONDS, NEVER_SECONDS, async_wait_until
 
 WIRE = FrameWire()
 GREETING = WIRE.encode(HELLO, 0, HELLO_MESSAGE, 0, 0)
 PING = WIRE.encode(REQUEST, 1, Ping(), 0, 5_000)
+FIRST_PULSE = WIRE.encode_pulse(Pulse(0.0, 0, False))
 BLOB = bytes(1 * MiB)
+HANDSHAKE_SECONDS_MAX, OPENING_SECONDS_MAX = 1.0, 3.0
+
+
+@pytest.fixture(autouse=True)
+def short_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server_connection, "HANDSHAKE_SECONDS_MAX", HANDSHAKE_SECONDS_MAX)
+    monkeypatch.setattr(server_connection, "OPENING_SECONDS_MAX", OPENING_SECONDS_MAX)
+    monkeypatch.setattr(rpc_client, "OPENING_SECONDS_MAX", OPENING_SECONDS_MAX)
+    monkeypatch.setattr(flow_monitor, "STALL_SECONDS_MAX", 1.0)
+    monkeypatch.setattr(sockets, "STALL_SECONDS_MAX", 3.0)
 
 
 def handler(call: IncomingCall) -> None:
@@ -245,25 +255,19 @@ async def test_trickled_frame_times_out(lanes: RpcHarness, caplog: pytest.LogCap
         assert "rest of a frame" in line
 
 
-async def test_silent_connections_are_closed_and_cost_little(
-    lanes: RpcHarness, caplog: pytest.LogCaptureFixture
+async def test_silent_connections_lock_no_client_out(
+    lanes: RpcHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Of 300 silent connections, the oldest are evicted and the rest time out."""
-    async with attacked(lanes) as listener:
+    monkeypatch.setattr(connection_budget, "UNAUTHENTICATED_CONNECTIONS_MAX", 128)
+    monkeypatch.setattr(server_connection, "HANDSHAKE_SECONDS_MAX", NEVER_SECONDS)
+    monkeypatch.setattr(server_connection, "OPENING_SECONDS_MAX", NEVER_SECONDS)
+    monkeypatch.setattr(server_connection, "CROWDED_HANDSHAKE_FRACTION", 0.3 / NEVER_SECONDS)
+    async with attacked(lanes) as listener, lanes.real_network() as network:
         streams = [await connect(listener.address) for _ in range(300)]
-        n_most = 0
-        with trio.fail_after(LIMIT_SECONDS):
-            while len(warnings_of(caplog)) < 300:
-                n_most = max(n_most, len(listener.unauthenticated))
-                await trio.lowlevel.checkpoint()
+        await network.channel(listener.address).call(Ping(), [], lanes.soon())
+        assert len(listener.unauthenticated) <= 128
         for stream in streams:
-            await read_to_end(stream)
             await stream.aclose()
-        assert n_most <= 128
-        lines = warnings_of(caplog)
-        assert len(lines) == 300
-        assert any(" connections " in line for line in lines)
-        assert all("handshake" in line for line in lines)
 
 
 async def test_paused_server_reads_new_connections_before_timing_them_out(
@@ -337,7 +341,7 @@ async def test_calls_over_limit_get_busy(lanes: RpcHarness) -> None:
     ):
         await stream.send_all(GREETING + PING * 15)
         received = b""
-        start = len(GREETING_ANSWER)
+        start = len(GREETING_ANSWER + FIRST_PULSE)
         with trio.fail_after(LIMIT_SECONDS):
             while len(received) < start + PREFIX_BYTES:
                 received += await stream.receive_some()
@@ -346,7 +350,7 @@ async def test_calls_over_limit_get_busy(lanes: RpcHarness) -> None:
             while len(received) < start + 5 * answer_bytes:
                 received += await stream.receive_some()
         response = received[start : start + answer_bytes]
-        assert received == GREETING_ANSWER + 5 * response
+        assert received.startswith(GREETING_ANSWER + FIRST_PULSE + 5 * response)
         assert (prefix.kind, prefix.call_id) == (RESPONSE, 1)
         failure = WIRE.decode(prefix, response[PREFIX_BYTES:])
         assert isinstance(failure, Failed)
@@ -356,26 +360,6 @@ async def test_calls_over_limit_get_busy(lanes: RpcHarness) -> None:
 
 
 GREETING_ANSWER = WIRE.encode(RESPONSE, 0, Ok(), 0, 0)
-
-
-async def test_connections_over_the_bound_are_refused(
-    lanes: RpcHarness, caplog: pytest.LogCaptureFixture
-) -> None:
-    async with serve_rpc(
-        lanes.new_address(), handler, lanes.authorize, clock=lanes.clock, wire=lanes.wire, connections_max=2
-    ) as listener:
-        streams = [await connect(listener.address) for _ in range(2)]
-        for stream in streams:
-            await stream.send_all(GREETING)
-            await stream.receive_some()
-        async with await connect(listener.address) as third:
-            assert await read_to_end(third) == b""
-        [line] = warnings_of(caplog)
-        assert "2 connections" in line
-        for stream in streams:
-            await stream.send_all(PING)
-            assert await stream.receive_some()
-            await stream.aclose()
 
 
 async def test_rejected_client_receives_reason(lanes: RpcHarness, caplog: pytest.LogCaptureFixture) -> None:

@@ -24,6 +24,7 @@ from blockstore.runtime.interfaces import (
     OnBusMessage,
     Peer,
 )
+from blockstore.runtime.net.connection_budget import ConnectionBudget
 from blockstore.runtime.net.memory_rpc import MemoryNetwork
 from blockstore.volume.memory.shares import BUDGET_BYTES_MIN, split_budget
 from tests.support.simulator.world import SimMachine
@@ -45,6 +46,7 @@ class SimBackend:
         self.address = Address(facts.host, facts.port)
         self.memory_shares = split_budget(BUDGET_BYTES_MIN)
         self.buffers = BufferPool()
+        self.connections = ConnectionBudget()
         self._machine, self._node_file = machine, facts
         self._me = Peer("node", str(facts.node), "node")
         self._network: MemoryNetwork | None = None

@@ -12,7 +12,7 @@ import pytest
 from blockstore import aio
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.errors import BlockStoreError
-from blockstore.runtime.net import rpc_server
+from blockstore.runtime.net import server_connection
 from tests.support.small_pages import use_small_pages
 from tests.support.store.variants import StoreVariant
 
@@ -56,7 +56,7 @@ def patient_servers(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPa
     Unlike real clients, these tests do not retry.
     """
     if request.path.name != "test_rpc_bad_input.py":
-        monkeypatch.setattr(rpc_server, "HANDSHAKE_SECONDS_MAX", 60.0)
+        monkeypatch.setattr(server_connection, "HANDSHAKE_SECONDS_MAX", 60.0)
 
 
 @pytest.fixture

@@ -318,6 +318,17 @@ def test_unreadable_files_are_listed_without_an_alarm() -> None:
     assert health.severity == 0
 
 
+def test_connection_limit_names_the_setting_to_raise() -> None:
+    cluster = five_node_cluster()
+    reported = build_owner_reports(cluster, cluster.nodes)
+    reported[NodeId(2)] = replace(reported[NodeId(2)], connection_limit=(1_462, True))
+    health = assess_health(cluster.views, observed(cluster.nodes, reported, 1, ALL), parity_of)
+    check = checks_by_subject(health, "connection-limit")["2"]
+    assert check.what == mentions("1,462")
+    assert "--memory" in repr(check)
+    assert health.severity == 1
+
+
 def test_waiting_volume_names_its_nodes_and_the_command() -> None:
     cluster = five_node_cluster()
     reported = build_owner_reports(cluster, cluster.nodes)

@@ -11,12 +11,17 @@ import trio
 import blockstore
 from blockstore import aio
 from blockstore.codec.messages import Put
+from blockstore.config import CONNECTION_BYTES
 from blockstore.daemon import base_backend
 from blockstore.errors import Busy, InvalidRequest, NoSpace, Unavailable
 from blockstore.ids import KiB, MiB, RequestId, SessionId
+from blockstore.runtime.buffers import BufferPool
+from blockstore.runtime.net.connection_budget import ConnectionBudget
 from blockstore.volume.journal.checkpoint_driver import Checkpointer
+from blockstore.volume.lsm.block_cache import BlockCache
 from blockstore.volume.memory.budget import MemoryBudget
-from blockstore.volume.memory.shares import split_budget
+from blockstore.volume.memory.budget_driver import NodeMemory
+from blockstore.volume.memory.shares import BUDGET_BYTES_MIN, split_budget
 from blockstore.volume.serving import hibernation_driver
 from blockstore.volume.serving import memory as memory_driver
 from tests.support.node_harness import NodeHarness, running
@@ -131,3 +136,14 @@ async def test_hibernating_volume_returns_its_caches_and_its_memtable(
         await async_wait_until(lambda: not (budget.memtable_bytes or budget.keys.size or len(budget.values)))
         assert budget.n_checkpoints == 1
         assert int(await bucket.get("7/0")) == 7
+
+
+def test_connections_shrink_the_other_shares() -> None:
+    shares, connections = split_budget(BUDGET_BYTES_MIN), ConnectionBudget()
+    memory = NodeMemory(shares, BlockCache(shares.blocks), BufferPool())
+    memory.include_connections(connections)
+    assert connections.clients_max * CONNECTION_BYTES <= shares.connections
+    connections.record_memory(10 * BUDGET_BYTES_MIN)
+    assert memory.budget.values.bytes_max == shares.values // 2
+    connections.record_memory(0)
+    assert memory.budget.shares == shares

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from blockstore.control.health import class_space, data_ports, links
 from blockstore.control.health.checks import (
     archives,
+    connections,
     default_policies,
     disks,
     evicted_nodes,
@@ -39,9 +40,9 @@ from blockstore.control.health.summary import FailureMargins
 from blockstore.control.state.views import Views
 
 _MODULES = (
-    archives, class_space, data_ports, default_policies, disks, evicted_nodes, expiry, journals, links,
-    machines, mirrors, nodes, quotas, redundancy, schedules, shared_machines, sites, space, unreadable_files,
-    volumes,
+    archives, class_space, connections, data_ports, default_policies, disks, evicted_nodes, expiry, journals,
+    links, machines, mirrors, nodes, quotas, redundancy, schedules, shared_machines, sites, space,
+    unreadable_files, volumes,
 )  # fmt: skip
 HEALTH_CODES: Mapping[str, HealthCode] = {
     code.name: code for module in _MODULES for code in vars(module).values() if isinstance(code, HealthCode)
@@ -80,6 +81,8 @@ def run_checks(
     yield from machines.check_restored_disks(restored, obstacle)
     set_aside = (entry for node in sorted(observed.live) for entry in report_of(observed, node).set_aside)
     yield from unreadable_files.check_unreadable_files(views, set_aside)
+    for node in sorted(observed.live):
+        yield from connections.check_connection_limit(node, report_of(observed, node).connection_limit)
     yield from redundancy.check_damaged_disks(damaged, margin, obstacle)
     yield from limit_findings(redundancy.check_redundancy(views, observed, safety, obstacles))
     yield from limit_findings(redundancy.check_consistency(views, observed))

@@ -11,13 +11,14 @@ import asyncio
 import time
 from collections.abc import Sequence
 
-from blockstore.config import DEADLINE_SWEEP_SECONDS
+from blockstore.config import DEADLINE_SWEEP_SECONDS, QUIET_SECONDS
 from blockstore.errors import ConnectionLost, InvalidRequest
 from blockstore.runtime.deadlines import CallDeadline
 from blockstore.runtime.interfaces import Address, Buffer, Message, OnResponse
 from blockstore.runtime.net.blocking_connection import BlockingConnection, PollSet
 from blockstore.runtime.net.blocking_handshake import IN, OUT, DialSettings
 from blockstore.runtime.net.result_pool import ResultPool
+from blockstore.runtime.net.seed_connections import take_seed_connection
 
 
 class AsyncioConnections:
@@ -47,9 +48,12 @@ class AsyncioConnections:
             return
         connection = self._connections.get(address)
         if connection is None:
-            connection = self._connections[address] = BlockingConnection(
+            adopted = take_seed_connection(self._connections, address, self._dialling.host_id)
+            connection = self._connections[address] = adopted or BlockingConnection(
                 address, self._dialling, self._watch, self._pool
             )
+        if time.monotonic() - connection.flow.heard_at > QUIET_SECONDS:  # The loop may have been blocked.
+            connection.catch_up()
         was_unflushed = connection.is_unflushed
         connection.post(message, payload, deadline, on_answer)
         if connection.is_unflushed and not was_unflushed:
@@ -58,6 +62,10 @@ class AsyncioConnections:
             self._unflushed.append(connection)
         if self._sweep_at is None:
             self._sweep_at = self._loop.call_later(DEADLINE_SWEEP_SECONDS, self._sweep)
+
+    def has_connection(self) -> bool:
+        """Return True if a server has accepted a connection that is still open or in its handshake."""
+        return any(connection.is_accepted for connection in self._connections.values())
 
     def close(self) -> None:
         """Close all connections.
