@@ -21,7 +21,7 @@ from blockstore.chunk.striping import ShardRange, parts_of, used_bytes
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.erasure import erasure_code
 from blockstore.codec.messages import UNKNOWN_CRC, Extent, Placement
-from blockstore.errors import BlockStoreError, Corrupt, QuorumLost
+from blockstore.errors import BlockStoreError, Busy, Corrupt, QuorumLost
 from blockstore.ids import DiskId
 
 Buffer = bytes | bytearray | memoryview
@@ -122,10 +122,12 @@ class ExtentRead:
         return any(isinstance(error, Corrupt) for error in self.errors)
 
     def failure(self) -> BlockStoreError:
-        """Return the error for a failed read: `QuorumLost` if a retry may succeed, otherwise `Corrupt`."""
+        """Return `QuorumLost` or `Busy` if a retry may succeed, else `Corrupt`."""
         subject = f"Chunk {self.extent.chunk}"
         if self.errors and all(isinstance(error, Corrupt) for error in self.errors):
             return Corrupt(subject, f"too few intact fragments: {self.errors[-1]}")
+        if self.errors and all(isinstance(error, Busy) for error in self.errors):
+            return self.errors[-1]  # It names the limit that the nodes have reached.
         failure = QuorumLost(subject, len(self.members) - len(self.excluded), self.placement.k)
         failure.chunk = self.extent.chunk
         return failure

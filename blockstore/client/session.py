@@ -214,6 +214,17 @@ class VolumeSession(CombiningSession):
             finally:
                 await value.discard()
 
+    @property
+    def seconds_since_write_progress(self) -> float:
+        """The time since the values that this session writes last advanced. Tiny ones do not count."""
+        return self._caller.now() - max(self._writer.window.moved_at, self._payloads.moved_at)
+
+    async def wait_for_write_stall(self, seconds: float) -> None:
+        """Wait for `seconds`, and then until no write has made progress for that long."""
+        await self._caller.sleep(seconds)
+        while (left := seconds - self.seconds_since_write_progress) > 0:
+            await self._caller.sleep(max(left, config.STALL_CHECK_SECONDS))
+
     def new_collector(self, timeout: TimeLimit) -> ExtentCollector:
         """Return a collector for the extents of a value that this session writes."""
         return ExtentCollector(self, self._session, timeout)

@@ -18,6 +18,7 @@ from blockstore.gateway.fuse.cache.tree_access import (
     InodeHandle,
     TreeAccess,
 )
+from blockstore.gateway.fuse.lost_writes import STORING_SECONDS
 from blockstore.gateway.fuse.state import MountState
 from blockstore.models.tree import inode_key
 from blockstore.trees.dir_leases import delete_recall, recall_prefix, recalled_directory, release_leases
@@ -257,6 +258,11 @@ class MountBackgroundTasks:
     async def drop_stale_pages(self) -> None:
         """Make the kernel drop cached data that could not be stored."""
         await self._state.lost_writes.drop_stale_pages(self._state.invalidate_data)
+
+    @property
+    def is_storing(self) -> bool:
+        """Whether a write has recently made progress."""
+        return self._state.access.session.seconds_since_write_progress < STORING_SECONDS
 
     async def flush_all(self) -> None:
         """Flush every file that has a name, and then raise the first error, if any.

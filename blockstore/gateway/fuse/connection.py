@@ -54,9 +54,12 @@ class FuseConnection:
                 nursery.start_soon(self._operations.maintain)
                 nursery.start_soon(self._callers.monitor)
                 await self._serve(nursery)
-                with trio.move_on_after(DRAIN_SECONDS):  # let the last closed files finish flushing
-                    while self._n_tasks:  # noqa: ASYNC110 - there are few, for a moment
-                        await trio.sleep(0.01)
+                # Let the last closed files finish flushing.
+                until = trio.current_time() + DRAIN_SECONDS
+                while self._n_tasks:
+                    if trio.current_time() > until and not self._background.is_storing:
+                        break
+                    await trio.sleep(0.01)
                 nursery.cancel_scope.cancel()
         finally:
             os.close(self._file)

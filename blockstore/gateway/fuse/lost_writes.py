@@ -23,6 +23,10 @@ LOST_WRITES_XATTR = "system.blockstore.lost_writes"
 `blockstore umount` reads it. An error of fsync would not do, because any program could consume it.
 """
 
+STORING_XATTR = "system.blockstore.storing"
+STORING_SECONDS = 10.0
+"""Reading this attribute of the root fails with EINPROGRESS if a write has made progress within that time."""
+
 
 def find_errno(error: Exception) -> int:
     """Return the errno that reports a failure to store data."""

@@ -163,13 +163,20 @@ class NbdRequestLoop:
     async def serve_requests(self, receiving: trio.CancelScope) -> None:
         """Serve requests until the client disconnects or `receiving` is cancelled.
 
-        Requests in flight then get `FINISH_SECONDS` to complete.
+        Requests in flight are then canceled once no write has made progress for `FINISH_SECONDS`.
         """
-        async with trio.open_nursery() as nursery:
-            with receiving, suppress(NbdDisconnected):
-                await self._receive_all(nursery)
-                await self._stream.flush()
-            nursery.cancel_scope.relative_deadline = FINISH_SECONDS
+
+        async def cancel_when_stalled() -> None:
+            await self._export.session.wait_for_write_stall(FINISH_SECONDS)
+            timer.cancel_scope.cancel()
+
+        async with trio.open_nursery() as timer:
+            async with trio.open_nursery() as nursery:
+                with receiving, suppress(NbdDisconnected):
+                    await self._receive_all(nursery)
+                    await self._stream.flush()
+                timer.start_soon(cancel_when_stalled)
+            timer.cancel_scope.cancel()
 
     async def _receive_all(self, nursery: trio.Nursery) -> None:
         """Receive, validate and start requests until the client disconnects."""

@@ -335,7 +335,7 @@ def umount(directory: Path, lazy: bool) -> None:
     """
     if not is_tree_mounted(directory):
         raise InvalidRequest(f"No file tree is mounted on {escape_name(str(directory))}.")
-    sync_error = 0 if lazy else sync_mount(directory)
+    sync_error = 0 if lazy else sync_mount(directory, lambda: print_notice("Still storing changes..."))
     has_lost_changes = sync_error in (errno.EIO, errno.ENOSPC)
     try:
         unmount(directory, lazily=lazy)

@@ -91,3 +91,16 @@ def test_uniquely_slow_node_is_avoided(operation):
         assert 0.1 < max(delays) < 1.5
 
     run(script)
+
+
+def test_wait_for_a_stall_outlasts_a_slow_write():
+    async def script(slow):
+        async def wait():
+            await slow.bucket._session.wait_for_write_stall(2)
+            assert await slow.bucket.exists("a")
+
+        slow.limit(client_mbit=10)
+        _, seconds = await slow.measure(partial(slow.bucket.put, "a", DATA[: 2 * MiB]), wait)
+        assert 7 < seconds < 8
+
+    run(script)

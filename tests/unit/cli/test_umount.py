@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from blockstore.gateway.fuse import mount_sync
 from blockstore_cli import main
 from blockstore_cli.trees import mount
 
@@ -53,9 +54,18 @@ def test_lost_changes_are_reported(
             raise OSError(errno.EBUSY, os.strerror(errno.EBUSY))
 
     monkeypatch.setattr(mount, "is_tree_mounted", lambda directory: True)
-    monkeypatch.setattr(mount, "sync_mount", lambda directory: errno.EIO)
+    monkeypatch.setattr(mount, "sync_mount", lambda *_: errno.EIO)
     monkeypatch.setattr(mount, "unmount", unmount)
     assert main.run(["umount", str(tmp_path)])
     message = capsys.readouterr().err
     assert "changes were not stored" in message
     assert "Try again" not in message
+
+
+def test_sync_waits_only_while_the_mount_makes_progress(tmp_path, monkeypatch):
+    reports, notices = iter([True, True, False]), []
+    monkeypatch.setattr(mount_sync, "_PROGRAM", "import signal; signal.pause()")
+    monkeypatch.setattr(mount_sync, "SYNC_SECONDS", 0.05)
+    monkeypatch.setattr(mount_sync, "_is_storing", lambda _: next(reports))
+    assert mount_sync.sync_mount(tmp_path, lambda: notices.append(1)) in (errno.ETIMEDOUT, errno.EBUSY)
+    assert len(notices) == 2

@@ -20,7 +20,7 @@ from blockstore.gateway.fuse.cache.batch_conflicts import ChangeIntent
 from blockstore.gateway.fuse.cache.inodes import VersionedInode
 from blockstore.gateway.fuse.cache.nodes import ROOT_ID, FuseNode
 from blockstore.gateway.fuse.handlers.resizing import truncate
-from blockstore.gateway.fuse.lost_writes import LOST_WRITES_XATTR
+from blockstore.gateway.fuse.lost_writes import LOST_WRITES_XATTR, STORING_SECONDS, STORING_XATTR
 from blockstore.gateway.fuse.mount_description import DESCRIPTION_XATTR, EXISTENCE_XATTR, MountDescription
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.state import HandlerTable, MountState
@@ -157,8 +157,11 @@ class AttributeHandlers:
             return self._describe_mount(r)
         if _asks_for_existence(r):
             return None
+        if _asks_root_for(r, STORING_XATTR):
+            is_storing = self._state.access.session.seconds_since_write_progress < STORING_SECONDS
+            raise OSError(errno.EINPROGRESS if is_storing else errno.ENODATA, STORING_XATTR)
         inode = self._state.find_cached_inode(self._state.nodes.find(r.node))
-        return None if inode is None or _asks_for_lost_writes(r) else _encode_xattrs(r, inode)
+        return None if inode is None or _asks_root_for(r, LOST_WRITES_XATTR) else _encode_xattrs(r, inode)
 
     async def _read_xattrs(self, r: FuseRequest) -> bytes:
         """Reply with the value of one extended attribute or with the list of names."""
@@ -167,7 +170,7 @@ class AttributeHandlers:
         if _asks_for_existence(r):
             await self._check_existence()
             return _fit_xattr_reply(b"", p.GETXATTR_IN.unpack_from(r.body)[0])
-        if _asks_for_lost_writes(r):
+        if _asks_root_for(r, LOST_WRITES_XATTR):
             for file in list(self._state.files):
                 if not file.n_open:  # wait for the outcome of its RELEASE
                     with suppress(OSError, BlockStoreError):
@@ -298,10 +301,10 @@ def _asks_for_existence(r: FuseRequest) -> bool:
     return r.op == FuseOp.GETXATTR and r.body[p.GETXATTR_IN.size : -1] == EXISTENCE_XATTR
 
 
-def _asks_for_lost_writes(r: FuseRequest) -> bool:
+def _asks_root_for(r: FuseRequest, name: str) -> bool:
     if r.node != ROOT_ID or r.op != FuseOp.GETXATTR:
         return False
-    return p.parse_names(r.body, p.GETXATTR_IN.size)[0] == LOST_WRITES_XATTR.encode()
+    return p.parse_names(r.body, p.GETXATTR_IN.size)[0] == name.encode()
 
 
 def _with_updates(inode: Inode, now: int, updates: dict[str, Any]) -> Inode:

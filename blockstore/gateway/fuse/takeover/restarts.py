@@ -10,7 +10,7 @@ from blockstore.errors import NotFound
 FINISH_SIGNAL = signal.SIGUSR1
 """Makes a server hand over and then clean up as after an unmount, because it will have no successor."""
 HANDOVER_SECONDS = 20.0
-"""Time limit for a handover. It is shorter than the lifetime of a lock and than a pod's grace period."""
+"""How long a handover may stall. It is shorter than the lifetime of a lock and than a pod's grace period."""
 GIVE_UP_SECONDS = 300.0
 """How long callers wait without a working server. They wait as long for an unreachable store."""
 HEALTHY_SECONDS = 10.0

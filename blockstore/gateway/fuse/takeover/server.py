@@ -242,8 +242,8 @@ async def serve_descriptor(
 ) -> None:
     """Serve a mounted descriptor until the tree is unmounted or this server has handed over.
 
-    The caller must hold `claim_state_dir`. SIGTERM, SIGINT and SIGHUP start a handover. One that takes longer
-    than `HANDOVER_SECONDS` ends the process. After `FINISH_SIGNAL`, the server also releases the tree.
+    The caller must hold `claim_state_dir`. SIGTERM, SIGINT and SIGHUP start a handover. One that stalls
+    for `HANDOVER_SECONDS` ends the process. After `FINISH_SIGNAL`, the server also releases the tree.
 
     Raises:
         InvalidRequest: The descriptor was served with another state directory.
@@ -367,12 +367,18 @@ class _DescriptorServer:
         self._files.sweep()
 
     async def _handle_signals(self, signals: AsyncIterator[int]) -> None:
-        """Start a handover at the first signal, and turn it into a crash if it takes too long."""
+        """Start a handover at the first signal, and turn it into a crash if it stalls."""
         self._is_last = await anext(signals) == FINISH_SIGNAL
         self._connection.hand_over()
-        with trio.move_on_after(HANDOVER_SECONDS):
+
+        async def ignore_signals() -> None:
             async for _ in signals:
                 pass
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(ignore_signals)
+            await self._state.access.session.wait_for_write_stall(HANDOVER_SECONDS)
+            nursery.cancel_scope.cancel()
         self._files.sweep()
         log.error("handover_timed_out tree=%s", self._state.tree.name)
         os._exit(Unavailable.exit_code)
