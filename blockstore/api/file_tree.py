@@ -29,7 +29,6 @@ from blockstore.sync import download
 from blockstore.sync.download import Copied, OnProgress, OnSkipped, raise_on_skipped
 from blockstore.sync.worker_thread import copy_in_thread
 from blockstore.trees import file_io, metadata, namespace
-from blockstore.trees.acl_enforcement import change_acl_enforcement, fetch_acl_enforcement
 from blockstore.trees.atomic_write import (
     FILE_MODE,
     NewTreeEntry,
@@ -42,7 +41,6 @@ from blockstore.trees.atomic_write import (
 from blockstore.trees.batch_read import read_many, read_small_files
 from blockstore.trees.check import OnChecked, check_and_repair
 from blockstore.trees.client_state import TreeClientState
-from blockstore.trees.cloning import clone_without_locks
 from blockstore.trees.content.versions import upgrade
 from blockstore.trees.context import (
     TreeContext,
@@ -200,6 +198,8 @@ class FileTree(QuotaVolume["FileTree"]):
 
     async def acl_enforcement(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> bool:
         """Return whether mounts for several users enforce POSIX ACLs. Snapshots follow the live tree."""
+        from blockstore.trees.acl_enforcement import fetch_acl_enforcement
+
         return await fetch_acl_enforcement(self._session, timeout)
 
     async def set_acl_enforcement(self, enabled: bool, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
@@ -208,6 +208,8 @@ class FileTree(QuotaVolume["FileTree"]):
         Args:
             enabled: The new setting. It is initially on, except in trees created before release 0.4.0.
         """
+        from blockstore.trees.acl_enforcement import change_acl_enforcement
+
         check_writable(self._context)
         await change_acl_enforcement(self._session, timeout, enabled=bool(enabled))
 
@@ -708,6 +710,8 @@ class FileTree(QuotaVolume["FileTree"]):
             NotFound: The snapshot does not exist.
             AlreadyExists: A volume with this name already exists.
         """
+        from blockstore.trees.cloning import clone_without_locks
+
         session = await clone_without_locks(self._session, snapshot, name, timeout)
         return type(self)(session, await session.fetch_view(timeout), None, None, self._context.who)
 

@@ -11,11 +11,9 @@ from functools import partial
 from msgspec.structs import replace as replace_fields
 
 from blockstore.admin.add_disk import add_disk, check_disk
-from blockstore.admin.chunk_reports import explain
 from blockstore.admin.node_info import NodeVitals, diagnose_unreachable, fetch_node_info, query_all_nodes
 from blockstore.admin.node_plan import Action, NodePlan, parse_digest, plan_node
 from blockstore.admin.remove_disk import DiskName, request_removal
-from blockstore.admin.stop_check import confirm_machine_stop, find_machine
 from blockstore.api.store_methods.base import StoreBase
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_DISK_CLASSES, LEVEL_WITH_MACHINES
@@ -94,6 +92,8 @@ class AdministrationMethods(StoreBase):
         Raises:
             NotFound: The object, chunk or volume does not exist.
         """
+        from blockstore.admin.chunk_reports import explain
+
         return await explain(self._cluster, await self.status(timeout=timeout), what, timeout)
 
     async def accept_loss(
@@ -179,6 +179,8 @@ class AdministrationMethods(StoreBase):
         Raises:
             NotFound: No node has this machine name.
         """
+        from blockstore.admin.stop_check import confirm_machine_stop, find_machine
+
         status = await self.status(timeout=timeout)
         machine = find_machine(status, name)
         if machine.may_stop and any(node.live for node in status.nodes if node.node in machine.nodes):

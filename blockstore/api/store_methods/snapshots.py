@@ -26,7 +26,6 @@ from blockstore.codec.messages import (
     VolumeView,
 )
 from blockstore.config import OPERATION_SECONDS
-from blockstore.devices.group_snapshot import snapshot_together
 from blockstore.devices.reading import fetch_size
 from blockstore.errors import (
     InvalidRequest,
@@ -162,6 +161,8 @@ class SnapshotMethods(StoreBase):
             AlreadyExists: The snapshot name is in use and `exist_ok` does not apply.
             Unavailable: Writes could not be paused on all volumes at the same time.
         """
+        from blockstore.devices.group_snapshot import snapshot_together
+
         check_snapshot_name(snapshot)
         if isinstance(names, str):
             raise InvalidRequest(f"names must be a list, not a string. Pass [{names!r}].")

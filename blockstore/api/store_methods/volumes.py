@@ -33,7 +33,6 @@ from blockstore.errors import (
 from blockstore.models import block, tree
 from blockstore.models.bucket import check_bucket_name, check_volume_name
 from blockstore.models.write_scheduler import WakeEvent
-from blockstore.placement.target import parse_target
 from blockstore.runtime.loop.async_compat import new_event
 from blockstore.runtime.loop.await_hints import explain_missing_await
 from blockstore.trees.client_state import TreeClientState
@@ -318,6 +317,8 @@ class VolumeMethods(StoreBase):
         Raises:
             NotFound: The volume does not exist.
         """
+        from blockstore.placement.target import parse_target
+
         target = 0 if durability is None else parse_target(durability)
         await self._check_class_support(policy, timeout)
         message = ChangePolicy(name, policy or "", self._cluster.next_request(), target, prefer_zones=True)
@@ -332,6 +333,8 @@ class VolumeMethods(StoreBase):
         self, name: str, kind: str, policy: str | None, durability: str | None, exist_ok: bool
     ) -> CreateVolume:
         """Build a `CreateVolume` request, without sending it."""
+        from blockstore.placement.target import parse_target
+
         target = 0 if durability is None else parse_target(durability)
         request = self._cluster.next_request()
         return CreateVolume(name, kind, policy or "", exist_ok, request, target, prefer_zones=True)
