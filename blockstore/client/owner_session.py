@@ -16,7 +16,7 @@ other task runs between two awaits.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Coroutine, Sequence
 from typing import Any, TypeVar
 
 from blockstore import config
@@ -149,20 +149,25 @@ class OwnerSession:
         """Return the deadline of an operation that starts now."""
         return deadline_after(self._caller.now(), timeout)
 
-    async def call(
+    def call(
+        self, op: VolumeRequest[object], payload: Sequence[Buffer], deadline: Deadline
+    ) -> Coroutine[Any, Any, RpcResponse]:
+        """Send `op` to the owner, with retries, and return the response when awaited.
+
+        The owner's non-retryable errors propagate. Raises `Unavailable` at the deadline.
+        """
+        if payload and (n_bytes := sum(map(len, payload))) >= WINDOWED_BYTES_MIN:
+            return self._call_in_window(op, payload, deadline, n_bytes)
+        return self._call(op, payload, deadline)
+
+    async def _call(
         self,
         op: VolumeRequest[object],
         payload: Sequence[Buffer],
         deadline: Deadline,
-        windowed_bytes: int = 0,
+        *,
+        is_large: bool = False,
     ) -> RpcResponse:
-        """Send `op` to the owner, with retries, and return the response.
-
-        The owner's non-retryable errors propagate. Raises `Unavailable` at the deadline. Only
-        `_call_in_window` passes `windowed_bytes`.
-        """
-        if payload and not windowed_bytes and (n_bytes := sum(map(len, payload))) >= WINDOWED_BYTES_MIN:
-            return await self._call_in_window(op, payload, deadline, n_bytes)
         if self._waiting or self._n_calls >= CALLS_IN_FLIGHT_MAX:
             await self._wait_for_slot(deadline)
         self._n_calls += 1
@@ -174,7 +179,7 @@ class OwnerSession:
             if owner is not None:
                 tried_epoch = self._epoch
                 try:
-                    if began < self._careful_until or windowed_bytes > QUICK_BYTES_MAX:
+                    if began < self._careful_until or is_large:
                         return await self._attempt(number, op, payload, began, deadline)
                     seconds = FIRST_ATTEMPT_SECONDS + CALL_SECONDS * self._n_calls
                     attempt = Attempt(began, deadline, seconds, seconds)
@@ -202,7 +207,7 @@ class OwnerSession:
         window.in_flight_bytes += n_bytes
         began = self._caller.now()
         try:
-            response = await self.call(op, payload, deadline, n_bytes)
+            response = await self._call(op, payload, deadline, is_large=n_bytes > QUICK_BYTES_MAX)
             window.moved_at = now = self._caller.now()
             window.on_completed(n_bytes, now - began)
             return response

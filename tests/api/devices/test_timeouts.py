@@ -60,11 +60,11 @@ async def test_every_request_uses_callers_timeout(store: aio.Store, monkeypatch:
     timeouts: list[float] = []
 
     async def note_call(session: OwnerSession, op: Any, payload: Any, deadline: float) -> Any:
-        timeouts.append(deadline - session.cluster.caller.now())
+        timeouts.append(float(deadline) - session.cluster.caller.now())
         return await call(session, op, payload, deadline)
 
     async def note_control(session: ClusterSession, message: Any, deadline: float, *rest: Any) -> Any:
-        timeouts.append(deadline - session.caller.now())
+        timeouts.append(float(deadline) - session.caller.now())
         return await control(session, message, deadline, *rest)
 
     monkeypatch.setattr(OwnerSession, "call", note_call)
