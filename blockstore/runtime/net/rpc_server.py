@@ -156,7 +156,10 @@ class RealListener:
             if len(self._reserve) >= self.budget.transient_max:
                 oldest = next(iter(self._reserve))
                 del self._reserve[oldest]
-                oldest.abort(self.budget.refuse(oldest.name, self.clock.now()))
+                oldest.refuse(self.budget.refuse(oldest.name, self.clock.now()))
+                # It keeps its descriptor until the client has read the reason, so it counts as a handshake.
+                oldest.reset_handshake_timer(self.clock.now())
+                self.unauthenticated[oldest] = None
             self._reserve[connection] = None
             connection.handler = partial(self._handle_in_reserve, connection)
         self._end_handshake(connection)

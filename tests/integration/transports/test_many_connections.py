@@ -81,6 +81,19 @@ async def test_limit_spares_peers_and_administration(tmp_path, monkeypatch):
         await admin.call(PUT, (), harness.soon())
 
 
+async def test_client_that_loses_its_place_in_the_reserve_is_told_the_limit(tls, monkeypatch):
+    monkeypatch.setattr(connection_budget, "UNAUTHENTICATED_CONNECTIONS_MAX", 1)
+    async with tls.serve(handler) as listener:
+        listener.budget.find_bytes_max = lambda: 0
+        async with await tls_connect(listener.address, tls.authority.client_context()) as first:
+            assert await first.receive_some() == FIRST_PULSE
+            async with await tls_connect(listener.address, tls.authority.client_context()):
+                received = b""
+                while b"limit of 0 " not in received:
+                    received = await first.receive_some()
+                    assert received
+
+
 async def test_handshakes_beyond_the_limit_wait(tls, monkeypatch):
     monkeypatch.setattr(connection_budget, "UNAUTHENTICATED_CONNECTIONS_MAX", 2)
     async with tls.serve(handler) as listener, tls.real_network() as network, trio.open_nursery() as nursery:

@@ -81,7 +81,7 @@ def budgets(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     recorded, retry = list[float](), ClusterSession.retry
 
     def record(cluster: ClusterSession, attempt: Any, deadline: float, *args: Any, **kwargs: Any) -> Any:
-        recorded.append(deadline - cluster.caller.now())
+        recorded.append(float(deadline) - cluster.caller.now())
         return retry(cluster, attempt, deadline, *args, **kwargs)
 
     monkeypatch.setattr(ClusterSession, "retry", record)
