@@ -11,7 +11,7 @@ import math
 import socket
 import ssl
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import suppress
 from typing import Final
 
@@ -37,6 +37,12 @@ HEADER_SECONDS: Final = 10.0
 STALL_SECONDS: Final = 30.0
 """The longest allowed pause in a body."""
 READER_BYTES_PER_SECOND_MIN: Final = 10_000
+INTERIM_SECONDS: Final = 20.0
+"""The interval of further `100 Continue` responses while a received body is being stored.
+
+botocore repeats an upload after 60 s of silence. Other clients get none, because Go's accepts only five.
+"""
+_CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 DRAIN_BYTES_MAX: Final = 1 * MiB
 """Up to this much of an unread request body is discarded to keep the connection alive."""
 JOINED_BYTES_MAX: Final = 128 * KiB
@@ -50,7 +56,7 @@ class HttpConnection:
         self, sock: socket.socket, buffer: memoryview, parser: HttpParser, *, keep_alive: bool
     ) -> None:
         """Wrap a socket. Connections may share `buffer`, because it is consumed before any `await`."""
-        self.deadline = math.inf
+        self.deadline = self.interim_at = math.inf
         self.is_idle = False
         self.is_closing = False
         """If set, the connection closes after the current request."""
@@ -59,6 +65,7 @@ class HttpConnection:
         self._parser = parser
         self._keep_alive = keep_alive
         self._is_read = True
+        self._request_headers: Mapping[str, str] = {}
         self._awaits_continue = False
 
     async def serve_requests(self, respond: HttpHandler) -> None:
@@ -79,7 +86,7 @@ class HttpConnection:
 
     async def _serve_request(self, request: HttpRequest, respond: HttpHandler) -> bool:
         """Serve one request. Return True if the connection can be reused."""
-        self._is_read = False
+        self._is_read, self._request_headers = False, request.headers
         self._awaits_continue = request.headers.get("expect", "").lower() == "100-continue"
         request.read, request.is_secure = self._read, self._is_secure
         try:
@@ -119,7 +126,10 @@ class HttpConnection:
         events = self._parser.events
         if self._awaits_continue:
             self._awaits_continue = False
-            await self._send(b"HTTP/1.1 100 Continue\r\n\r\n")
+            await self._send(_CONTINUE)
+            agent = self._request_headers.get("user-agent", "").lower()
+            if "botocore/" in agent or agent.startswith("aws-cli/"):
+                self.interim_at = trio.current_time() + INTERIM_SECONDS
         while not events:
             await self._receive(trio.current_time() + STALL_SECONDS)
         event = events.popleft()
@@ -177,8 +187,18 @@ class HttpConnection:
 
     # --- sending
 
+    def send_interim(self, now: float) -> None:
+        """Tell a client that awaits its response that the request is still in progress."""
+        if self.deadline == math.inf:  # Otherwise, the server is waiting for the client.
+            self.interim_at = now + INTERIM_SECONDS
+            with suppress(OSError):
+                if self._socket.send(_CONTINUE) == len(_CONTINUE):
+                    return
+            self.deadline = -math.inf
+
     async def _send_response(self, response: HttpResponse, method: str, *, keep_alive: bool) -> None:
         """Send the response headers, and the body if the method and status allow one."""
+        self.interim_at = math.inf
         head, body = encode_headers(response, time.time(), keep_alive=keep_alive), response.body
         has_body = method != "HEAD" and response.status not in WITHOUT_BODY
         if not isinstance(body, bytes):

@@ -105,11 +105,13 @@ class _Server:
             nursery.start_soon(self._serve, sock)
 
     async def close_timed_out(self) -> None:
-        """Periodically cancel the connections whose deadline has passed."""
+        """Periodically cancel the connections whose deadline has passed, and send interim responses."""
         while True:
             await trio.sleep(TIMEOUT_CHECK_SECONDS)
             now = trio.current_time()
             for connection, scope in self._open.items():
+                if connection.interim_at < now:
+                    connection.send_interim(now)
                 if connection.deadline < now:
                     connection.deadline = math.inf
                     scope.cancel()

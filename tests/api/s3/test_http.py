@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import socket
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
+from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -20,9 +22,12 @@ from blockstore.gateway.objects.upload_buffer import (
     WriteWindow,
 )
 from blockstore.ids import KiB, MiB
+from blockstore.runtime.http import connection, server
 from blockstore.runtime.http.messages import HttpResponse
 from blockstore.runtime.http.parsing import HttpParser
 from blockstore.runtime.http.server import serve_http
+from tests.support.s3 import harness
+from tests.support.waiting import async_wait_until
 
 GET = b"GET / HTTP/1.1\r\n\r\n"
 LARGE_BYTES = 16 * MiB  # more than the socket buffers hold
@@ -256,3 +261,23 @@ async def test_uploads_queue_fairly_when_store_is_slow(nursery, monkeypatch):
     scopes[0].cancel()  # An upload that is being written.
     await trio.testing.wait_all_tasks_blocked()
     assert admitted[-2:] == [n_concurrent - 1, n_concurrent + 1]
+
+
+async def test_boto3_gets_interim_responses_while_its_upload_is_stored(monkeypatch):
+    monkeypatch.setattr(connection, "INTERIM_SECONDS", 0.0)
+    monkeypatch.setattr(server, "TIMEOUT_CHECK_SECONDS", 0.01)
+    sent, send = [], connection.HttpConnection.send_interim
+    monkeypatch.setattr(connection.HttpConnection, "send_interim", lambda *args: sent.append(send(*args)))
+
+    async def store_slowly(request):
+        await respond(request)
+        sent.clear()
+        await async_wait_until(lambda: len(sent) > 7)
+        return HttpResponse(200, {"ETag": '"stored"'})
+
+    listening = socket.create_server(("127.0.0.1", 0))
+    async with serve_http(listening, store_slowly):
+        with closing(harness.client(listening.getsockname()[1], SimpleNamespace(name="a", secret="b"))) as s3:
+            for _ in range(2):
+                put = partial(s3.put_object, Bucket="bucket", Key="key", Body=b"data")
+                assert (await trio.to_thread.run_sync(put))["ETag"] == '"stored"'
