@@ -13,7 +13,7 @@ from blockstore.chunk.client import DataWriter, NodeTable
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.erasure import erasure_code
 from blockstore.codec.messages import Extent
-from blockstore.config import MEMBER_LATE_SECONDS
+from blockstore.config import KEEPALIVE_SECONDS, MEMBER_LATE_SECONDS
 from blockstore.errors import BlockStoreError, DeadlineExceeded, PermissionDenied, Unavailable
 from blockstore.ids import DiskId, KiB, MiB
 from blockstore.runtime.interfaces import Message
@@ -287,3 +287,17 @@ async def test_failed_grants_lose_no_finished_chunk(
         with trio.move_on_after(0.1 if failure == "cancelled" else 10), pytest.raises(BlockStoreError):
             await writer.write(b"x" * 1000, trio.current_time() + 30)
     assert cluster.finished | dict(writer.finish()) == dict.fromkeys(cluster.placements, 1000)
+
+
+async def test_slow_write_sends_keepalives(autojump_clock) -> None:
+    cluster, nodes, times = FakeCluster(3), NodeTable(), []
+    nodes.update(cluster.view())
+    for node in cluster.nodes.values():
+        node.delay = 2.0
+
+    async def keepalive():
+        times.append(cluster.now())
+
+    writer = DataWriter(cluster, nodes, cluster.granter(1, 2, MiB), random.Random(1), keepalive=keepalive)
+    await writer.write(bytes(100_000), cluster.now() + 60, part_bytes=1_000)
+    assert times == pytest.approx([KEEPALIVE_SECONDS, 2 * KEEPALIVE_SECONDS], abs=2)

@@ -97,6 +97,7 @@ class OpenFile(Generic[NodeT]):
         self.fsync_error: Exception | None = None
         """The last error that a writer's fsync got. It is current only while `reported_error` is set."""
         self.guards: list[Guard] = []
+        self._may_lack_locks = False
         """Conditions that make every flush depend on the locks that local processes hold on the file."""
 
     # --- file operations
@@ -444,6 +445,8 @@ class OpenFile(Generic[NodeT]):
     async def _retry(self, attempt: Callable[[], Awaitable[bool]]) -> None:
         """Retry `attempt` until it succeeds, reloading the file after each conflict with another client."""
         retry = ConflictRetry(self._session.cluster, "A file", TIMEOUT_SECONDS)
+        if self._may_lack_locks:  # Otherwise, every flush would upload data that cannot be committed.
+            await self._check_locks()
         while True:
             try:
                 if await attempt():
@@ -452,9 +455,15 @@ class OpenFile(Generic[NodeT]):
                 if error.errno != errno.ESTALE:  # the reload finds a file that was only renamed
                     raise
             retry.check()
-            await self._access.check_guards(lambda: self.guards)
+            await self._check_locks()
             await retry.pause()
             await self.reload()
+
+    async def _check_locks(self) -> None:
+        """Raise if a lock on which the file's writes depend has expired."""
+        self._may_lack_locks = True
+        await self._access.check_guards(lambda: self.guards)
+        self._may_lack_locks = False
 
     async def reload(self) -> None:
         """Reload the file's state from the owner. Raise ESTALE if another mount has removed the file."""
