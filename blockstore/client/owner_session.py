@@ -57,7 +57,6 @@ from blockstore.errors import (
 from blockstore.ids import BY_NAME, KiB, MiB, NodeId, RequestId, SessionId, VolumeId
 from blockstore.runtime.deadlines import (
     Attempt,
-    AttemptTimeout,
     Deadline,
     deadline_after,
     exclude,
@@ -72,8 +71,9 @@ It needs no timer, but is repeated if it expires. Other attempts watch for a new
 """
 
 QUICK_BYTES_MAX = 64 * KiB
+QUICK_KEYS_MAX = 32
 CAREFUL_SECONDS = 10.0
-"""There is no quick attempt for a larger payload, or for this long after a slow call."""
+"""There is no quick attempt for a larger payload or lookup, or for this long after a slow call."""
 
 CALL_SECONDS = 0.002
 """Extra time per in-flight call, added to each attempt's timeout.
@@ -125,7 +125,6 @@ class OwnerSession:
         self._n_calls = 0
         self._careful_until = self._slot_freed_at = -math.inf
         self._payloads = SendWindow(cluster.caller, *PAYLOAD_WINDOW_BYTES)
-        self._attempt_timeout = AttemptTimeout()
         self._waiting: dict[object, Notifier] = {}  # Calls waiting for a slot, in FIFO order.
 
     async def fetch_view(self, timeout: TimeLimit) -> VolumeView:
@@ -158,7 +157,9 @@ class OwnerSession:
         """
         if payload and (n_bytes := sum(map(len, payload))) >= WINDOWED_BYTES_MIN:
             return self._call_in_window(op, payload, deadline, n_bytes)
-        return self._call(op, payload, deadline)
+        return self._call(
+            op, payload, deadline, is_large=type(op) is LookupMany and len(op.keys) > QUICK_KEYS_MAX
+        )
 
     async def _call(
         self,
@@ -331,6 +332,7 @@ class OwnerSession:
         if owner is None:
             raise Unavailable("no node currently serves the volume")
         attempt = self._new_attempt(deadline, STALL_SECONDS_MAX)
+        attempt.is_only_route = True
         flight = caller.call_group()
         try:
             flight.start(None, owner, self._message(number, op), payload, attempt)
@@ -342,10 +344,7 @@ class OwnerSession:
                 if completed is not None:
                     _, outcome = completed
                     if isinstance(outcome, BlockStoreError):
-                        if isinstance(outcome, DeadlineExceeded):
-                            self._attempt_timeout.on_timeout(attempt)
                         raise outcome
-                    self._attempt_timeout.on_response(now - attempt.began)
                     if now - attempt.began > FIRST_ATTEMPT_SECONDS:
                         self._careful_until = now + CAREFUL_SECONDS
                     return outcome
@@ -366,7 +365,7 @@ class OwnerSession:
 
     def _new_attempt(self, deadline: Deadline, hold_seconds: float = config.ATTEMPT_SECONDS) -> Attempt:
         """Return the deadline of an attempt that starts now."""
-        seconds = self._attempt_timeout.seconds + CALL_SECONDS * self._n_calls
+        seconds = config.ATTEMPT_SECONDS + CALL_SECONDS * self._n_calls
         return Attempt(self._caller.now(), deadline, seconds, hold_seconds)
 
     async def _watch(self, deadline: Deadline) -> None:

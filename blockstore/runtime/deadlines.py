@@ -98,6 +98,9 @@ class Attempt:
     calls do not count as its progress.
     """
 
+    is_only_route = False
+    """Set if a retry would use the same connection. A stream loses nothing, so it then ignores silence."""
+
     # The transport maintains these. Class attributes make a new attempt cheap.
     is_delivered = is_overtaken = False
     held_seconds = 0.0

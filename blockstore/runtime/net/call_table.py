@@ -53,7 +53,7 @@ class CallTable:
             else:
                 attempt.held_seconds += pulse.seconds
 
-    def on_traffic(self, heard_at: float, sent_at: float, arriving_id: int) -> None:
+    def on_traffic(self, now: float, heard_at: float, sent_at: float, arriving_id: int) -> None:
         """Record when bytes last arrived, when a backlog last shrank, and which response is arriving."""
         for call_id, attempt in self._attempts():
             attempt.is_overtaken |= _has_reached(self.last_answered_id, call_id)
@@ -63,7 +63,7 @@ class CallTable:
                 attempt.on_moved(heard_at)
             elif not attempt.is_overtaken or (self._has_pulses and attempt.hold_seconds):
                 attempt.on_moved(heard_at - attempt.held_seconds)
-            attempt.on_heard(heard_at)
+            attempt.on_heard(now if attempt.is_only_route else heard_at)
 
     def take_expired(self, now: float) -> list[PendingCall]:
         """Remove and return the calls whose deadlines have passed."""

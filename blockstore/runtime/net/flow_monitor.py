@@ -82,7 +82,7 @@ class FlowMonitor:
         """
         reason = "" if sock is None else self.sample(sock, now)
         arriving_id, missing_bytes = self._inbox.find_arriving()
-        calls.on_traffic(self.heard_at, self.sent_at, arriving_id)
+        calls.on_traffic(now, self.heard_at, self.sent_at, arriving_id)
         expired = calls.take_expired(now)
         attempts = [(attempt, frame, n) for _, attempt, frame, n in expired if isinstance(attempt, Attempt)]
         if attempts and not reason:

@@ -151,3 +151,24 @@ def test_data_refused_at_the_last_close_is_not_stored_later(is_locked) -> None:
             await kernel.sync(await kernel.open(await kernel.look_up(1, "f")))
 
     with_mount(work)
+
+
+def test_data_under_a_lost_lock_is_uploaded_only_once() -> None:
+    async def work(kernel, tree, machine, cluster) -> None:
+        await tree.write("/f", b"1")
+        handle = await kernel.open(await kernel.look_up(1, "f"))
+        await kernel.lock(handle, WRITE)
+        machine.freeze()
+        async with tree.locked("/f", wait=SLEEP_SECONDS):
+            await tree.write("/f", b"2")
+        machine.thaw()
+        await kernel.write(handle, b"3" * 100_000)
+        links = cluster.world.links
+        links.rates[machine.name] = 1e9
+        for is_first in (True, False, False):
+            links.sent_bytes.clear()
+            with pytest.raises(OSError, match="Input/output error"):
+                await kernel.sync(handle)
+            assert (links.sent_bytes[machine.name] > 100_000) == is_first
+
+    with_mount(work)

@@ -21,7 +21,7 @@ def expires_at(attempt, *, pulse=None, answered=0, arriving=0, call_id=5, silent
         now = tick / 4
         if pulse and now <= silent_from:
             table.on_pulse(pulse, now)
-        table.on_traffic(min(now, silent_from), now if sends else -math.inf, arriving)
+        table.on_traffic(now, min(now, silent_from), now if sends else -math.inf, arriving)
         if table.take_expired(now):
             return now
     return NEVER
@@ -64,6 +64,12 @@ def test_overtaken_call_expires_at_an_older_server():
 
 def test_silence_is_tolerated_in_proportion_to_the_progress():
     assert [expires_at(patient(), arriving=5, silent_from=at) for at in (0, 1, 100)] == [1.5, 4, 110]
+
+
+def test_call_is_not_repeated_behind_itself_during_a_pause():
+    attempt = patient()
+    attempt.is_only_route = True
+    assert expires_at(attempt, silent_from=0) == 10
 
 
 def test_failed_attempts_use_up_a_soft_deadline():
