@@ -170,5 +170,8 @@ def test_data_under_a_lost_lock_is_uploaded_only_once() -> None:
             with pytest.raises(OSError, match="Input/output error"):
                 await kernel.sync(handle)
             assert (links.sent_bytes[machine.name] > 100_000) == is_first
+        with pytest.raises(OSError):  # noqa: PT011
+            await kernel.lock(handle, UNLOCK)
+        assert await tree.read("/f") == b"2"
 
     with_mount(work)
