@@ -47,6 +47,7 @@ from blockstore.errors import (
 from blockstore.ids import ChunkId, DiskId, MiB
 from blockstore.runtime.deadlines import (
     Deadline,
+    SoftDeadline,
     exclude,
     restart,
 )
@@ -153,7 +154,7 @@ class DataWriter:
         self._caller, self._nodes, self._grant, self._rng = caller, nodes, grant, rng
         self._chunks_open_max = chunks_open_max
         self._open: list[_Chunk] = []
-        self._n_granting = 0
+        self._granting: list[Deadline] = []  # of the grants in flight
         self._finished: list[tuple[ChunkId, int]] = []
         self._avoid_until: dict[DiskId, float] = {}
         self._keepalive, self._keepalive_at = keepalive, math.inf
@@ -241,14 +242,18 @@ class DataWriter:
 
     async def _take_chunk(self, deadline: Deadline) -> _Chunk:
         """Return the least loaded open chunk, or open a new one if all are busy or none exists."""
+        began = self._caller.now()
         while True:
             least = min(self._open, key=lambda chunk: chunk.in_flight_bytes, default=None)
             if least is not None and least.in_flight_bytes < SHARE_BYTES:
                 return least
-            if len(self._open) + self._n_granting < self._chunks_open_max:
+            if len(self._open) + len(self._granting) < self._chunks_open_max:
                 return await self._open_chunk(deadline)
             if least is not None:
                 return least
+            for other in self._granting:  # A grant waits for a takeover, which may be a long transfer.
+                if isinstance(other, SoftDeadline):
+                    exclude(deadline, began, other.moved_at)
             if self._caller.now() >= float(deadline):
                 raise DeadlineExceeded("The write timed out while waiting for disk space to be allocated.")
             await self._caller.sleep(_WAIT_SECONDS)  # other tasks are requesting all allowed chunks
@@ -258,14 +263,14 @@ class DataWriter:
         now = self._caller.now()
         self._avoid_until = {disk: until for disk, until in self._avoid_until.items() if until > now}
         finished, self._finished = self._finished, []
-        self._n_granting += 1
+        self._granting.append(deadline)
         try:
             granted = await self._grant(tuple(finished), tuple(sorted(self._avoid_until)), deadline)
         except BaseException:
             self._finished = finished + self._finished  # the owner may not have received them
             raise
         finally:
-            self._n_granting -= 1
+            self._granting.remove(deadline)
         self._keepalive_at = now + KEEPALIVE_SECONDS
         placement = granted.placement
         capacity = granted.capacity

@@ -48,7 +48,8 @@ def test_takeover_of_a_long_journal_over_slow_links(monkeypatch):
             await slow.bucket.put(str(number), SMALL)
         slow.limit(node_mbit=10, round_trip=0.04)
         slow.cluster.kill(owner_of(slow), power=True)
-        _, seconds = await slow.measure(partial(slow.check_value, "399", SMALL))
+        puts = [partial(slow.bucket.put, name, DATA[: 200 * KiB]) for name in "abcdef"]
+        _, seconds = await slow.measure(partial(slow.check_value, "399", SMALL), *puts)
         assert seconds > OPERATION_SECONDS, "the client waits for a takeover that makes progress"
 
     run(script, n_nodes=3)
