@@ -187,9 +187,12 @@ class _LookupPipeline:
         return _WIRE.encode(REQUEST, call_id, self._lookup, 0, 5_000)
 
     def _receive(self) -> tuple[BlockStoreError | None, bytes]:
-        prefix = _WIRE.parse_prefix(self._read(PREFIX_BYTES))
-        response = _WIRE.decode(prefix, self._read(prefix.header_bytes))
-        return _WIRE.error_of(response), self._read(prefix.payload_bytes)
+        while True:
+            prefix = _WIRE.parse_prefix(self._read(PREFIX_BYTES))
+            response = _WIRE.decode(prefix, self._read(prefix.header_bytes))
+            payload = self._read(prefix.payload_bytes)
+            if prefix.call_id or not payload:  # Skip pulses.
+                return _WIRE.error_of(response), payload
 
     def _read(self, n_bytes: int) -> bytes:
         data = b""

@@ -5,7 +5,7 @@ are then passed to the handler synchronously and in order, and the handler may r
 misbehaving peer loses only its own connection. The server logs the peer and the reason, and sends the reason
 in a final frame.
 
-A connection gets a `Pulse` after its authentication, and then periodically while it has unfinished requests.
+A connection gets a `Pulse` at its start, and then periodically while it has unfinished requests.
 """
 
 from __future__ import annotations
@@ -215,7 +215,8 @@ class RpcServerConnection:
         """Send a pulse if a request is pending or arriving."""
         listener, rpc_socket = self._listener, self._rpc_socket
         is_moving = rpc_socket.flow.has_moved
-        is_inside_record = is_moving and self._last_call_id == self._swept_call_id
+        has_tls = listener.ssl_context is not None
+        is_inside_record = has_tls and is_moving and self._last_call_id == self._swept_call_id
         is_moving |= rpc_socket.is_gated and listener.gate.n_steps != self._gate_steps
         self._swept_call_id, self._gate_steps = self._last_call_id, listener.gate.n_steps
         if self._calls or rpc_socket.is_inside_frame or is_inside_record:
@@ -226,6 +227,10 @@ class RpcServerConnection:
             rpc_socket.send(self._wire.encode_pulse(Pulse(seconds, self._last_call_id, is_moving, advancing)))
 
     def _announce_pulses(self) -> None:
+        """Send the first pulse. Without TLS, it waits for a request.
+
+        The processes that share an embedded store take any input on an unused connection for its end.
+        """
         self._rpc_socket.send(self._wire.encode_pulse(Pulse(0.0, 0, False)))
 
     def _may_receive(self, n_bytes: int) -> bool:
@@ -359,10 +364,11 @@ class RpcServerConnection:
                 raise ProtocolViolation("the first frame is not a valid hello")
             self._authenticate(None, message)
             self.respond(prefix.call_id, self._wire.hello_response(message), (), None)
-            self._announce_pulses()
             return
         if prefix.kind != REQUEST:
             raise ProtocolViolation(f"the client sent an unexpected frame of kind {prefix.kind}")
+        if not self._last_call_id and listener.ssl_context is None:
+            self._announce_pulses()
         self._last_call_id = prefix.call_id
         if len(self._calls) >= listener.calls_max:
             payload.release()

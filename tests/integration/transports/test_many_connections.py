@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 import trio
 
-from blockstore.codec.messages import FetchEvents, Ok, Ping, Put, ReadFragments, VolumeCall
+from blockstore.codec.messages import FetchEvents, Hello, Ok, Ping, Put, ReadFragments, VolumeCall
 from blockstore.config import CONNECTION_BYTES
 from blockstore.daemon.network_backend import may_use_reserve
 from blockstore.errors import Busy, WrongNode
 from blockstore.ids import MiB, RequestId
 from blockstore.runtime.deadlines import Attempt
-from blockstore.runtime.interfaces import REQUEST, Address, Peer
+from blockstore.runtime.interfaces import HELLO, REQUEST, Address, Peer
 from blockstore.runtime.net import connection_budget, idle_connections, server_connection
 from blockstore.runtime.net.rpc_server import RealListener
 from blockstore.runtime.net.tls import fingerprint_of
@@ -226,3 +226,16 @@ def test_connect_survives_a_lost_syn(tmp_path, kind):
             assert response.message == Ok()
 
         world.run(program)
+
+
+async def test_plain_connection_without_requests_gets_no_pulse(tmp_path):
+    """The processes of an embedded store, of any release, would take it for the server's exit."""
+    async with (
+        RpcHarness("tcp", tmp_path).serve(handler) as listener,
+        await trio.open_tcp_stream(*listener.address.endpoint) as stream,
+    ):
+        await stream.send_all(WIRE.encode(HELLO, 0, Hello("tester", "1.0"), 0, 0))
+        response = WIRE.parse_prefix(await stream.receive_some())
+        await async_wait_until(lambda: not listener.active)
+        [connection] = listener.connections
+        assert connection.rpc_socket.sent_bytes == WIRE.prefix_bytes + response.header_bytes

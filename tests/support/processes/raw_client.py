@@ -91,9 +91,13 @@ class RawClient:
         raise AssertionError(f"{message} was answered with {response}")
 
     def receive(self) -> tuple[FramePrefix, Message, bytes]:
-        prefix = WIRE.parse_prefix(self._read(PREFIX_BYTES))
-        message = WIRE.decode(prefix, self._read(prefix.header_bytes))
-        return prefix, message, self._read(prefix.payload_bytes)
+        """Return the next frame that is not a pulse."""
+        while True:
+            prefix = WIRE.parse_prefix(self._read(PREFIX_BYTES))
+            message = WIRE.decode(prefix, self._read(prefix.header_bytes))
+            payload = self._read(prefix.payload_bytes)
+            if prefix.call_id or not payload:
+                return prefix, message, payload
 
     def read_final_error(self) -> str:
         """Wait for the daemon to disconnect, and return its last error message or an empty string."""
