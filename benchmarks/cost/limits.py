@@ -33,6 +33,21 @@ ALLOWANCES: Sequence[Allowance] = (
         "embedded open, put, close", "bytecodes", 6, "Floors are committed, and replayed at each open."
     ),
     Allowance("embedded open, get, close", "bytecodes", 2, "An open checks floors and slots (invariant 20)."),
+    *(
+        Allowance(
+            workload, "bytecodes", percent, "Calls track their progress, and use windows (decision 0090)."
+        )
+        for workload, percent in (
+            ("embedded put 4 KiB", 1),
+            ("embedded put 128 KiB", 2),
+            ("embedded get 4 MiB", 4),
+            ("embedded device write 1 MiB", 1),
+            ("embedded device read 1 MiB", 1),
+            ("remote put 4 KiB", 1),
+            ("remote put 128 KiB", 1),
+        )
+    ),
+    Allowance("remote get 4 MiB", "bytecodes", 5, "A timer watches for a slow replica (decision 0090)."),
 )
 
 

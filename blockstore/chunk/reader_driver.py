@@ -411,7 +411,7 @@ class ChunkReader:
             attempt = self.new_attempt(n_bytes, read.sent, read.deadline)
             if n_bytes < BULK_BYTES_MIN:
                 outcome = await self._caller.call(read.address, read.message, (), attempt)
-            elif n_bytes < WATCHED_BYTES_MIN:
+            elif n_bytes < WATCHED_BYTES_MIN or len(read.replicas) < 2:
                 outcome = await self._caller.call(bulk_address(read.address), read.message, (), attempt)
             else:
                 outcome = await self._watcher.read(read.address, read.range, read.replicas, attempt)

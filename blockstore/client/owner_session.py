@@ -70,7 +70,7 @@ FIRST_ATTEMPT_SECONDS = 0.5
 It needs no timer, but is repeated if it expires. Other attempts watch for a new owner while they wait.
 """
 
-QUICK_BYTES_MAX = 64 * KiB
+QUICK_BYTES_MAX = 128 * KiB
 QUICK_KEYS_MAX = 32
 CAREFUL_SECONDS = 10.0
 """There is no quick attempt for a larger payload or lookup, or for this long after a slow call."""
@@ -173,11 +173,12 @@ class OwnerSession:
             await self._wait_for_slot(deadline)
         self._n_calls += 1
         number = self._begin()
-        attempts = self.cluster.new_attempts()
         tried_epoch, began = -1, self._caller.now()
         try:
             owner = self._owner
-            if owner is not None:
+            if owner is None:
+                attempts = self.cluster.new_attempts()
+            else:
                 tried_epoch = self._epoch
                 try:
                     if began < self._careful_until or is_large:
@@ -187,6 +188,7 @@ class OwnerSession:
                     return await self._caller.call(owner, self._message(number, op), payload, attempt)
                 except BlockStoreError as error:
                     _raise_if_final(error, op)
+                    attempts = self.cluster.new_attempts()
                     attempts.add(owner, error)
                     self._follow_redirect(error)
             return await self._retry_call(number, op, payload, deadline, attempts, tried_epoch, began)
