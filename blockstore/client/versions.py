@@ -14,8 +14,9 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from blockstore.client.owner_session import OwnerSession
+from blockstore.client.retry import ConflictBudget
 from blockstore.client.session import VolumeSession
-from blockstore.client.timeouts import TimeLimit, seconds
+from blockstore.client.timeouts import TimeLimit
 from blockstore.client.volume_settings import change_setting, fetch_setting
 from blockstore.codec.feature_level import LEVEL_WITH_VERSIONS
 from blockstore.codec.messages import (
@@ -73,10 +74,9 @@ def no_version(bucket: str, ref: VersionRef) -> NotFound:
 
 def conflict_attempts(session: OwnerSession, timeout: TimeLimit) -> Iterator[None]:
     """Yield once for each attempt at a conditional request, and raise `Busy` when the time is up."""
-    caller = session.cluster.caller
-    deadline = caller.now() + seconds(timeout)
+    budget = ConflictBudget(session.cluster, timeout)
     yield
-    while caller.now() < deadline:
+    while budget.try_spend():
         yield
     raise in_use(f"Other clients kept changing the versions in bucket {session.name!r}.")
 

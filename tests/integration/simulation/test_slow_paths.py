@@ -6,8 +6,9 @@ from functools import partial
 import pytest
 import trio
 
+from blockstore.client.session import VolumeSession
 from blockstore.config import OPERATION_SECONDS
-from blockstore.errors import Unavailable
+from blockstore.errors import NotFound, Unavailable
 from blockstore.ids import MiB
 from tests.support.simulation.slow_paths import CLIENT, LARGE_COST_MAX, run, run_seed
 from tests.support.simulator.link_rates import MBIT
@@ -104,3 +105,20 @@ def test_wait_for_a_stall_outlasts_a_slow_write():
         assert 7 < seconds < 8
 
     run(script)
+
+
+def test_version_that_moves_during_a_long_read_is_read_again(monkeypatch):
+    async def fail_late(*_):
+        monkeypatch.undo()
+        await trio.sleep(OPERATION_SECONDS + 1)
+        raise NotFound("the version at its previous key")
+
+    async def script(slow):
+        await slow.bucket.set_versioning()
+        info = await slow.bucket.put("a", DATA[:MiB])
+        monkeypatch.setattr(VolumeSession, "fetch_version", fail_late)
+        began = trio.current_time()
+        assert await slow.bucket.get("a", version=info.sequence) == DATA[:MiB]
+        assert trio.current_time() - began > OPERATION_SECONDS
+
+    run(script, "replicated(1)", 1)
