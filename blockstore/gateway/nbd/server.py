@@ -19,6 +19,7 @@ from typing import Final
 import trio
 
 from blockstore.api.store import Store
+from blockstore.client.session import VolumeSession
 from blockstore.errors import BlockStoreError, InvalidRequest, of_path
 from blockstore.gateway.nbd.export_registry import ExportRegistry
 from blockstore.gateway.nbd.handshake import NbdAuthenticator, NbdHandshake
@@ -32,6 +33,7 @@ from blockstore.runtime.net.sockets import listen_unix, tune_unix
 CONNECTIONS_MAX: Final = 256
 """Maximum connections per listening socket. Further ones wait in the listen backlog."""
 STOP_SECONDS: Final = 10.0
+"""How long a stopping gateway waits for requests in flight while no write makes progress."""
 STALL_SECONDS: Final = 10.0
 """How long a client may stall in the middle of a request or reply.
 
@@ -102,7 +104,7 @@ async def serve_nbd(
                     yield
                     accepting.cancel_scope.cancel()
                 server.stop()
-                connections.cancel_scope.relative_deadline = STOP_SECONDS
+                merges.start_soon(server.cancel_when_stalled, connections.cancel_scope)
         merges.cancel_scope.cancel()
 
 
@@ -110,6 +112,7 @@ class _Connection:
     def __init__(self, sock: socket.socket, shared: SharedMemoryBudget) -> None:
         self.stream, self.budget = NbdStream(sock), ConnectionMemoryBudget(shared)
         self.negotiating, self.receiving = trio.CancelScope(), trio.CancelScope()
+        self.session: VolumeSession | None = None
 
     def stop_receiving(self) -> None:
         """Cancel the handshake and the receipt of further requests."""
@@ -155,6 +158,15 @@ class _NbdServer:
         for connection in self._open:
             connection.stop_receiving()
 
+    async def cancel_when_stalled(self, scope: trio.CancelScope) -> None:
+        """Cancel the connections' scope once their writes have stopped making progress."""
+        async with trio.open_nursery() as nursery:
+            for connection in self._open:
+                if connection.session is not None:
+                    nursery.start_soon(connection.session.wait_for_write_stall, STOP_SECONDS)
+            await trio.sleep(STOP_SECONDS)
+        scope.cancel()
+
     async def _serve(
         self, connection: _Connection, gate: NbdAuthenticator | None, slots: trio.Semaphore
     ) -> None:
@@ -184,6 +196,7 @@ class _NbdServer:
         if connection.negotiating.cancel_called:
             return
         export = negotiated.export
+        connection.session = export.session
         with nullcontext() if export.at else self._exports.presence.connected(export.session.name):
             requests = NbdRequestLoop(connection.stream, connection.budget, negotiated)
             try:

@@ -10,11 +10,13 @@ import pytest
 import trio
 
 from blockstore import aio, errors
+from blockstore.client.session import VolumeSession
 from blockstore.devices import claims, fencing
 from blockstore.devices.reading import fetch_span
 from blockstore.devices.writing import DeviceWriter
 from blockstore.gateway.nbd import retry, server
 from blockstore.gateway.nbd.server import unix_socket
+from blockstore.gateway.nbd.transmission import FINISH_SECONDS
 from blockstore.gateway.nbd.writer_tokens import WriterTokenStore
 from blockstore.ids import KiB, MiB
 from tests.support.nbd import harness as nbd
@@ -381,3 +383,24 @@ async def test_stalled_clients_do_not_block_others(connect, store, monkeypatch):
     await client.write(0, b"1" * 4 * KiB)
     monkeypatch.setattr(server, "STALL_SECONDS", 0)
     assert await client.read(0, SIZE) == b"1" * 4 * KiB + bytes(SIZE - 4 * KiB)
+
+
+@pytest.mark.parametrize("has_progress", [False, True])
+async def test_stopping_gateway_waits_for_a_write_that_advances(store, tmp_path, monkeypatch, has_progress):
+    write, has_begun = DeviceWriter.write, trio.Event()
+
+    async def write_slowly(self, start, data):
+        has_begun.set()
+        await trio.sleep(0.5 if has_progress else 1_000)
+        await write(self, start, data)
+
+    monkeypatch.setattr(DeviceWriter, "write", write_slowly)
+    monkeypatch.setattr(server, "STOP_SECONDS", 0.05)
+    if has_progress:
+        monkeypatch.setattr(VolumeSession, "seconds_since_write_progress", 0.0)
+    with trio.fail_after(FINISH_SECONDS - 1):
+        async with nbd_gateway(store, tmp_path / "gateway") as connect:
+            client = await connect("vm")
+            await client.stream.send_all(client.request(WRITE, data=b"\1"))
+            await has_begun.wait()
+    assert await (await store.block_device("vm")).read(0, 1) == bytes([has_progress])
