@@ -7,7 +7,7 @@ listings are read, and packs that `backup verify` has recorded as damaged.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property
 
 from blockstore.backup.repository import Repository, digest_of, path_of
@@ -28,17 +28,28 @@ class ArchiveChecker:
     """Checks archives that were complete before it was created.
 
     `verified` holds the problems that `verify_files` has just found, so that no data is read again.
+    `on_progress` is called for each file that is listed or read.
     """
 
     def __init__(
-        self, repository: Repository, *, read_data: bool = False, verified: Mapping[str, str] | None = None
+        self,
+        repository: Repository,
+        *,
+        read_data: bool = False,
+        verified: Mapping[str, str] | None = None,
+        on_progress: Callable[[], object] = lambda: None,
     ) -> None:
         self._repository, self._read_data, self._verified = repository, read_data, verified
+        self._on_progress = on_progress
 
     @cached_property
     def _sizes(self) -> dict[str, int]:
-        folders = "archives", "holds", "listings", "packs"
-        return {file.name: file.size for folder in folders for file in self._repository.files.list(folder)}
+        sizes: dict[str, int] = {}
+        for folder in ("archives", "holds", "listings", "packs"):
+            for file in self._repository.files.list(folder):
+                sizes[file.name] = file.size
+                self._on_progress()
+        return sizes
 
     @cached_property
     def _suspects(self) -> Mapping[str, str]:
@@ -59,7 +70,12 @@ class ArchiveChecker:
         manifest = repository.read_manifest(archive.manifest)
         versions = [manifest.version, *(snapshot.version for snapshot in manifest.snapshots)]
         needed: dict[str, int] = {}
-        for ref in {ref for path in versions for ref in repository.read_version(path).listings}:
+        listings = set()
+        for path in versions:
+            self._on_progress()
+            listings.update(repository.read_version(path).listings)
+        for ref in listings:
+            self._on_progress()
             needed[path_of("listing", ref.digest)] = ref.size
             for pack in repository.listing(ref).directory.packs:
                 needed[path_of("pack", pack.digest)] = pack.size
@@ -77,4 +93,5 @@ class ArchiveChecker:
             return path in self._verified
         if not self._read_data and path not in self._suspects:
             return False
+        self._on_progress()
         return hashlib.sha256(self._repository.files.read(path)).digest() != digest_of(path)

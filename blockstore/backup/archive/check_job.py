@@ -1,12 +1,15 @@
 """The scheduled check of one repository, which a node starts as a process.
 
 The job contains secrets, so it arrives on standard input. The results are written to standard output.
+SIGALRM ends a check that has stalled.
 """
 
 from __future__ import annotations
 
 import os
+import signal
 import sys
+from collections.abc import Callable
 
 import msgspec
 
@@ -23,9 +26,10 @@ class ArchiveCheckJob(msgspec.Struct):
     secret: str
     environment: dict[str, str]
     is_local: bool  # whether a directory is known to belong to this machine
+    stall_seconds: float = 3_600.0
 
 
-def run_job(job: ArchiveCheckJob) -> list[ArchiveCheck]:
+def run_job(job: ArchiveCheckJob, on_progress: Callable[[], object] = lambda: None) -> list[ArchiveCheck]:
     """Return a result for each archive. Without a key, only the existence of manifests is checked."""
     location = job.archives[0].repository
     is_remote = "://" in location
@@ -38,7 +42,9 @@ def run_job(job: ArchiveCheckJob) -> list[ArchiveCheck]:
             return [build_check(archive, absent, NO_REPOSITORY) for archive in job.archives]
         manifests = {file.name for file in files.list("archives")}
         needs_key = job.secret and any(archive.manifest in manifests for archive in job.archives)
-        checker = ArchiveChecker(open_repository(files, job.secret)) if needs_key else None
+        checker = (
+            ArchiveChecker(open_repository(files, job.secret), on_progress=on_progress) if needs_key else None
+        )
     except NotFound as error:
         return [build_check(archive, absent, str(error)) for archive in job.archives]
     except BlockStoreError as error:
@@ -71,7 +77,14 @@ def main() -> None:
     lower_priority()
     job = msgspec.json.decode(sys.stdin.buffer.read(), type=ArchiveCheckJob)
     os.environ.update(job.environment)
-    sys.stdout.buffer.write(msgspec.json.encode(run_job(job)))
+
+    def restart_timer() -> None:
+        signal.setitimer(signal.ITIMER_REAL, job.stall_seconds)
+
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)  # A handler would not run while a file system hangs.
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGALRM])
+    restart_timer()
+    sys.stdout.buffer.write(msgspec.json.encode(run_job(job, restart_timer)))
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ block the node. Checks only read, so they may overlap after a change of leader.
 from __future__ import annotations
 
 import logging
+import signal
 
 import msgspec
 import trio
@@ -26,7 +27,6 @@ log = logging.getLogger("blockstore.daemon")
 
 POLL_SECONDS = 60.0
 """The interval between checks of the time and the leadership, while the store has archives."""
-JOB_SECONDS_MAX = 3_600.0
 
 
 class ArchiveScheduler:
@@ -72,17 +72,17 @@ class ArchiveScheduler:
             "archives": archives, "secret": access.secret, "environment": dict(access.environment),
             "is_local": self._is_embedded or bool(access.node),
         }  # fmt: skip
-        detail = "The check timed out."
-        with trio.move_on_after(JOB_SECONDS_MAX):
-            try:
-                code, reason, output = await run_job(
-                    "blockstore.backup.archive.check_job", msgspec.json.encode(job), capture_stdout=True
-                )
-                if not code:
-                    return msgspec.json.decode(output, type=list[ArchiveCheck])
-                detail = reason or f"The check exited with code {code}."
-            except (*MALFORMED, OSError) as error:
-                detail = f"The check could not be run: {error}"
+        try:
+            code, reason, output = await run_job(
+                "blockstore.backup.archive.check_job", msgspec.json.encode(job), capture_stdout=True
+            )
+            if not code:
+                return msgspec.json.decode(output, type=list[ArchiveCheck])
+            detail = reason or f"The check exited with code {code}."
+            if code == -signal.SIGALRM:
+                detail = "The check timed out."
+        except (*MALFORMED, OSError) as error:
+            detail = f"The check could not be run: {error}"
         return [
             ArchiveCheck(archive.name, archive.backup_name, archive.repository, "unreachable", detail)
             for archive in archives

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import shlex
 import shutil
+import signal
+import subprocess
+import sys
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -84,3 +88,22 @@ def test_rebuild_names_archives_in_other_repositories(site: BackupSite, store) -
     for line in archive["commands"]:
         site.command(*shlex.split(line)[1:], "--store", backups.directory / "new")
     assert backups.contents() == {"cold": b"1", "warm": b"2"}
+
+
+SLOW_CHECK = """
+import sys, time
+from blockstore.backup.archive import check_job
+from blockstore.backup.repository import Repository
+read_version = Repository.read_version
+Repository.read_version = lambda *args: time.sleep(float(sys.argv[1])) or read_version(*args)
+check_job.lower_priority = lambda: None
+check_job.main()
+"""
+
+
+@pytest.mark.parametrize(("read_seconds", "code"), [(0.25, 0), (60, -signal.SIGALRM)])
+def test_scheduled_check_times_out_only_without_progress(store, read_seconds, code) -> None:
+    job = ArchiveCheckJob([store.archives()[0]] * 24, SECRET, {}, True, stall_seconds=5)
+    program = [sys.executable, "-c", SLOW_CHECK, str(read_seconds)]
+    result = subprocess.run(program, input=msgspec.json.encode(job), capture_output=True, check=False)
+    assert (result.returncode, result.stdout.count(b'"intact"')) == (code, 0 if code else 24), result.stderr
