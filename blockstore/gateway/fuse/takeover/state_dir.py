@@ -68,7 +68,8 @@ def unusable_state_dir(state_dir: Path, error: OSError) -> BlockStoreError:
 def state_dir_in_use(state_dir: Path) -> Exception:
     return in_use(
         f"The state directory {state_dir} belongs to a mount that is still running.",
-        "Unmount that first, or give each mount its own state directory.",
+        "Unmount that first, or give each mount its own state directory. If it is exiting, try again when "
+        "it has stored its changes.",
     )
 
 
