@@ -17,28 +17,11 @@ from blockstore.chunk.hedging import HedgeDelay
 from blockstore.chunk.node_table import NodeTable
 from blockstore.chunk.reader import ExtentRead, Member, MemberRead
 from blockstore.chunk.stragglers import StragglerRule, Transfer
-from blockstore.codec.messages import (
-    FragmentData,
-    FragmentRange,
-    ReadFragments,
-)
-from blockstore.config import (
-    APPEND_BYTES_MAX,
-    ATTEMPT_SECONDS,
-    BULK_BYTES_MIN,
-    STALL_SECONDS_MAX,
-)
-from blockstore.errors import (
-    BlockStoreError,
-    DeadlineExceeded,
-    ProtocolViolation,
-    Unavailable,
-)
+from blockstore.codec.messages import FragmentData, FragmentRange, ReadFragments
+from blockstore.config import APPEND_BYTES_MAX, ATTEMPT_SECONDS, BULK_BYTES_MIN, STALL_SECONDS_MAX
+from blockstore.errors import BlockStoreError, DeadlineExceeded, ProtocolViolation, Unavailable
 from blockstore.ids import DiskId, MiB
-from blockstore.runtime.deadlines import (
-    Attempt,
-    Deadline,
-)
+from blockstore.runtime.deadlines import Attempt, Deadline
 from blockstore.runtime.interfaces import Address, Caller, Payload, RpcResponse, bulk_address
 
 log = logging.getLogger(__name__)

@@ -9,9 +9,7 @@ from __future__ import annotations
 
 from blockstore.config import HEDGE_SECONDS_MIN, STALL_SECONDS_MAX
 from blockstore.ids import KiB, MiB
-from blockstore.runtime.deadlines import (
-    AttemptTimeout,
-)
+from blockstore.runtime.deadlines import AttemptTimeout
 
 _SAMPLES = 128
 """Samples retained per size class. The p95 is the seventh largest, and old conditions are soon forgotten."""

@@ -36,9 +36,7 @@ from blockstore.codec.messages import (
     Placement,
     ReadFragments,
 )
-from blockstore.config import (
-    BULK_BYTES_MIN,
-)
+from blockstore.config import BULK_BYTES_MIN
 from blockstore.errors import (
     BlockStoreError,
     DeadlineExceeded,
@@ -46,10 +44,7 @@ from blockstore.errors import (
 )
 from blockstore.ids import ChunkId, DiskId, KiB, MiB
 from blockstore.runtime.combiner import COMBINED_BYTES_MAX, CONCURRENT_READS_MIN, ReadCombiner
-from blockstore.runtime.deadlines import (
-    Attempt,
-    Deadline,
-)
+from blockstore.runtime.deadlines import Attempt, Deadline
 from blockstore.runtime.interfaces import Address, Caller, Payload, RpcResponse, bulk_address
 
 T = TypeVar("T")
@@ -189,9 +184,8 @@ class ChunkReader:
                 loading.append(index)
         if loading:
             now = self._caller.now()
-            until = now + min(
-                PREFETCH_SECONDS, (float(deadline) - now) / 4
-            )  # Leave the nodes most of the time.
+            # Leave the nodes most of the time.
+            until = now + min(PREFETCH_SECONDS, (float(deadline) - now) / 4)
             for index in loading:
                 extents, _, start, end = requests[index]
                 while (data := self.read_now(extents, start, end)) is None and self._caller.now() < until:
@@ -213,9 +207,8 @@ class ChunkReader:
         large = [request for request in requests if request[3] - request[2] >= LARGE_RANGE_BYTES]
         if local is not None and len(large) >= LARGE_RANGES_BEFORE_LOCATE:
             now = self._caller.now()
-            until = now + min(
-                LOCATE_SECONDS, (float(deadline) - now) / 4
-            )  # Leave the nodes most of the time.
+            # Leave the nodes most of the time.
+            until = now + min(LOCATE_SECONDS, (float(deadline) - now) / 4)
             for request in large:
                 extents, _, start, end = request
                 if not _is_in_one_extent(extents, start, end) or local.is_located(extents[0], start, end):

@@ -12,9 +12,7 @@ from typing import NamedTuple
 from blockstore.chunk.hedging import FIRST_BYTE_SECONDS
 from blockstore.chunk.lateness import LAG_FACTOR
 from blockstore.config import ATTEMPT_SECONDS
-from blockstore.runtime.deadlines import (
-    Attempt,
-)
+from blockstore.runtime.deadlines import Attempt
 from blockstore.runtime.interfaces import Address
 
 

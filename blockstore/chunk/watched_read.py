@@ -15,9 +15,7 @@ from blockstore.chunk.node_table import SLOW_SECONDS, NodeTable
 from blockstore.codec.messages import FragmentRange, ReadFragments
 from blockstore.errors import BlockStoreError, DeadlineExceeded
 from blockstore.ids import DiskId, MiB
-from blockstore.runtime.deadlines import (
-    Attempt,
-)
+from blockstore.runtime.deadlines import Attempt
 from blockstore.runtime.interfaces import Address, Caller, CallGroup, RpcResponse, bulk_address
 
 WATCHED_BYTES_MIN = MiB + 1

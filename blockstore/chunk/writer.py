@@ -16,9 +16,7 @@ from blockstore.codec.messages import FragmentSpec, Placement
 from blockstore.config import MEMBER_LATE_SECONDS, STALL_SECONDS_MAX
 from blockstore.errors import FragmentFull, ProtocolViolation
 from blockstore.ids import ChunkId, DiskId
-from blockstore.runtime.deadlines import (
-    Attempt,
-)
+from blockstore.runtime.deadlines import Attempt
 
 
 class ChunkWriter:

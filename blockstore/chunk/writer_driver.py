@@ -27,12 +27,7 @@ from blockstore.chunk.writer import ChunkWriter
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.erasure import erasure_code
 from blockstore.codec.messages import AppendFragment, Extent, FragmentAppended, Granted
-from blockstore.config import (
-    KEEPALIVE_SECONDS,
-    MEMBER_LATE_SECONDS,
-    SHARD_ALIGN_BYTES,
-    SHARD_UNIT_BYTES,
-)
+from blockstore.config import KEEPALIVE_SECONDS, MEMBER_LATE_SECONDS, SHARD_ALIGN_BYTES, SHARD_UNIT_BYTES
 from blockstore.errors import (
     BlockStoreError,
     Busy,
@@ -45,20 +40,8 @@ from blockstore.errors import (
     Unavailable,
 )
 from blockstore.ids import ChunkId, DiskId, MiB
-from blockstore.runtime.deadlines import (
-    Deadline,
-    SoftDeadline,
-    exclude,
-    restart,
-)
-from blockstore.runtime.interfaces import (
-    Address,
-    Buffer,
-    Caller,
-    CallGroup,
-    RpcResponse,
-    bulk_address,
-)
+from blockstore.runtime.deadlines import Deadline, SoftDeadline, exclude, restart
+from blockstore.runtime.interfaces import Address, Buffer, Caller, CallGroup, RpcResponse, bulk_address
 from blockstore.runtime.window import GROW_SECONDS, SendWindow
 
 log = logging.getLogger(__name__)

@@ -42,12 +42,7 @@ from blockstore.errors import (
     kind_words,
 )
 from blockstore.ids import NodeId, RequestId, SessionId
-from blockstore.runtime.deadlines import (
-    Attempt,
-    AttemptTimeout,
-    Deadline,
-    deadline_after,
-)
+from blockstore.runtime.deadlines import Attempt, AttemptTimeout, Deadline, deadline_after
 from blockstore.runtime.interfaces import Address, Caller, LocalFiles, describe_node
 
 A = TypeVar("A")

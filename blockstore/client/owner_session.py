@@ -55,12 +55,7 @@ from blockstore.errors import (
     replaced,
 )
 from blockstore.ids import BY_NAME, KiB, MiB, NodeId, RequestId, SessionId, VolumeId
-from blockstore.runtime.deadlines import (
-    Attempt,
-    Deadline,
-    deadline_after,
-    exclude,
-)
+from blockstore.runtime.deadlines import Attempt, Deadline, deadline_after, exclude
 from blockstore.runtime.interfaces import Address, Buffer, Notifier, RpcResponse
 from blockstore.runtime.window import SendWindow
 

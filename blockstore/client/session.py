@@ -70,11 +70,7 @@ from blockstore.errors import (
 )
 from blockstore.ids import BY_NAME, ChunkId, DiskId, MiB, VolumeId
 from blockstore.models.bucket import is_missing_object
-from blockstore.runtime.deadlines import (
-    Deadline,
-    deadline_after,
-    timeout_until,
-)
+from blockstore.runtime.deadlines import Deadline, deadline_after, timeout_until
 from blockstore.runtime.interfaces import Buffer
 from blockstore.runtime.result_buffer import BytesAssembler
 

@@ -36,10 +36,7 @@ import msgspec
 from fastcrc import crc32
 
 from blockstore.codec import messages
-from blockstore.config import (
-    FRAME_HEADER_BYTES_MAX,
-    FRAME_PAYLOAD_BYTES_MAX,
-)
+from blockstore.config import FRAME_HEADER_BYTES_MAX, FRAME_PAYLOAD_BYTES_MAX
 from blockstore.error_codes import undecodable_message
 from blockstore.errors import BlockStoreError, InvalidRequest, ProtocolViolation, UnknownFormat
 from blockstore.ids import NodeId

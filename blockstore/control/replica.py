@@ -53,9 +53,7 @@ from blockstore.errors import (
     UnknownFormat,
 )
 from blockstore.ids import NodeId, RequestId, SessionId
-from blockstore.runtime.deadlines import (
-    Attempt,
-)
+from blockstore.runtime.deadlines import Attempt
 from blockstore.runtime.disk.bad_sectors import read_redundant_file
 from blockstore.runtime.interfaces import Address, Clock, DiskIo, Network
 

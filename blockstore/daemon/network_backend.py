@@ -13,11 +13,7 @@ import trio
 from blockstore.codec.credential import Bundle, read_bundle
 from blockstore.codec.frame import FrameWire
 from blockstore.codec.messages import AppendFragment, Hello, ReadFragments, VolumeCall
-from blockstore.config import (
-    HTTP_CONNECTIONS_MAX,
-    HTTP_HEADER_BYTES_MAX,
-    HTTP_SECONDS_MAX,
-)
+from blockstore.config import HTTP_CONNECTIONS_MAX, HTTP_HEADER_BYTES_MAX, HTTP_SECONDS_MAX
 from blockstore.daemon.backends import AuthCallbacks, NodeBus
 from blockstore.daemon.base_backend import BaseBackend
 from blockstore.daemon.setup.addresses import advertised_service_address
@@ -34,14 +30,7 @@ from blockstore.runtime.disk.secret_file import read_secret_file
 from blockstore.runtime.gateway_sockets import format_host_port
 from blockstore.runtime.http.messages import HttpDisconnect, HttpHandler, HttpRequest, HttpResponse
 from blockstore.runtime.http.server import ServerLimits, serve_http
-from blockstore.runtime.interfaces import (
-    FindProgress,
-    Handler,
-    IncomingCall,
-    Listener,
-    Network,
-    OnBusMessage,
-)
+from blockstore.runtime.interfaces import FindProgress, Handler, IncomingCall, Listener, Network, OnBusMessage
 from blockstore.runtime.loop.owned_nursery import OwnedNursery
 from blockstore.runtime.loop.stalls import StallMonitor
 from blockstore.runtime.machine.process_metrics import process_metrics

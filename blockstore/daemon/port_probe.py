@@ -20,9 +20,7 @@ from blockstore.control.service import ControlPlane
 from blockstore.daemon.backends import NodeBackend
 from blockstore.errors import BlockStoreError, Busy, ConnectionLost, DeadlineExceeded
 from blockstore.ids import NodeId
-from blockstore.runtime.deadlines import (
-    Attempt,
-)
+from blockstore.runtime.deadlines import Attempt
 from blockstore.runtime.disk_latency import stalled_seconds
 from blockstore.runtime.interfaces import Address, DiskIo, IncomingCall, Network
 from blockstore.runtime.roles import authorize_call

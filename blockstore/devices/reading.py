@@ -38,10 +38,7 @@ from blockstore.models.block_cache import (
     segments_of,
 )
 from blockstore.models.bucket import is_missing_object
-from blockstore.runtime.deadlines import (
-    deadline_after,
-    timeout_until,
-)
+from blockstore.runtime.deadlines import deadline_after, timeout_until
 from blockstore.runtime.interfaces import Buffer
 from blockstore.runtime.result_buffer import BytesAssembler
 

@@ -47,10 +47,7 @@ from blockstore.metrics import Metric, counter, gauge
 from blockstore.node.disk.fragment import Fragment
 from blockstore.node.disk.fragment_store import FragmentStore
 from blockstore.node.throttle import BackgroundThrottle
-from blockstore.runtime.deadlines import (
-    Attempt,
-    SoftDeadline,
-)
+from blockstore.runtime.deadlines import Attempt, SoftDeadline
 from blockstore.runtime.handler_errors import fail_call
 from blockstore.runtime.interfaces import Address, Buffer, Caller, IncomingCall, RpcResponse, bulk_address
 from blockstore.runtime.roles import authorize_call

@@ -15,10 +15,7 @@ from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import Generic, TypeVar
 
 from blockstore.ids import KiB
-from blockstore.runtime.deadlines import (
-    Deadline,
-    SoftDeadline,
-)
+from blockstore.runtime.deadlines import Deadline, SoftDeadline
 from blockstore.runtime.interfaces import Caller, Notifier
 
 COMBINED_BYTES_MAX = 32 * KiB

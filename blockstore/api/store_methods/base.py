@@ -20,9 +20,7 @@ from blockstore.errors import (
 )
 from blockstore.hidden_names import HidesNames
 from blockstore.ids import BY_NAME, VolumeId
-from blockstore.runtime.deadlines import (
-    deadline_after,
-)
+from blockstore.runtime.deadlines import deadline_after
 
 if TYPE_CHECKING:
     from blockstore.volume.serving.hosting_driver import VolumeHost

@@ -25,11 +25,7 @@ from blockstore.config import BULK_BYTES_MIN
 from blockstore.errors import BlockStoreError, no_object
 from blockstore.ids import BY_NAME, VolumeId
 from blockstore.runtime.combiner import COMBINED_BYTES_MAX, CONCURRENT_READS_MIN, ReadCombiner
-from blockstore.runtime.deadlines import (
-    Attempt,
-    Deadline,
-    deadline_after,
-)
+from blockstore.runtime.deadlines import Attempt, Deadline, deadline_after
 
 CONCURRENT_GETS_MAX = 256
 """Further gets make their own lookups, so that the session's limit on calls in flight applies to them."""

@@ -14,9 +14,7 @@ from blockstore.codec.messages import ChunkReport, ExplainChunks, Placement
 from blockstore.config import ATTEMPT_SECONDS
 from blockstore.errors import BlockStoreError, Corrupt, QuorumLost, data_of
 from blockstore.ids import ChunkId
-from blockstore.runtime.deadlines import (
-    Deadline,
-)
+from blockstore.runtime.deadlines import Deadline
 
 CHECK_SECONDS = 1.0
 """The time for which a read must keep failing before the owner is asked, and between further questions."""

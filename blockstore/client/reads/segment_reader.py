@@ -17,9 +17,7 @@ from blockstore.codec.messages import Extent, Found, LookupMany, Placement
 from blockstore.codec.segments import is_segmented, segment_key
 from blockstore.errors import Corrupt, Unavailable
 from blockstore.ids import ChunkId
-from blockstore.runtime.deadlines import (
-    Deadline,
-)
+from blockstore.runtime.deadlines import Deadline
 
 SEGMENTS_CACHED_MAX = 32
 """Segments that a session caches. Each takes about 300 KB and covers 4 GiB."""

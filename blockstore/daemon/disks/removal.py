@@ -27,9 +27,7 @@ from blockstore.codec.feature_level import LEVEL_WITH_DISK_REMOVAL
 from blockstore.codec.files.control_record import DiskRecord, Transaction
 from blockstore.codec.wire.disk_messages import DiskDependents, DiskRemoval, FetchDiskDependents, RemoveDisk
 from blockstore.codec.wire.general_messages import check_response
-from blockstore.config import (
-    OPERATION_SECONDS,
-)
+from blockstore.config import OPERATION_SECONDS
 from blockstore.control.health.disk_loss import DiskLoss, assess_disk_loss, check_no_loss, describe_volumes
 from blockstore.control.transactions.disk_removal import (
     check_drain_fits,
@@ -47,9 +45,7 @@ from blockstore.errors import BlockStoreError, Busy, InvalidRequest, NotFound, T
 from blockstore.ids import DiskId, NodeId, VolumeId
 from blockstore.node.disk.fragment import Fragment
 from blockstore.node.disk.fragment_store import FragmentStore
-from blockstore.runtime.deadlines import (
-    Attempt,
-)
+from blockstore.runtime.deadlines import Attempt
 from blockstore.runtime.interfaces import IncomingCall
 from blockstore.runtime.loop.slices import for_each_slice, run_sliced
 

@@ -42,9 +42,7 @@ from blockstore.errors import (
     Unavailable,
 )
 from blockstore.ids import NodeId
-from blockstore.runtime.deadlines import (
-    Attempt,
-)
+from blockstore.runtime.deadlines import Attempt
 from blockstore.runtime.interfaces import Address, Network, RpcChannel
 from blockstore.runtime.loop.real_clock import RealClock
 from blockstore.runtime.net.reachability import TOKEN_BYTES, serve_token

@@ -60,10 +60,7 @@ from blockstore.runtime.net.listening import close_socket
 from blockstore.runtime.net.receive_gate import ReceiveGate
 from blockstore.runtime.net.rpc_socket import RpcSocket
 from blockstore.runtime.net.socket_errors import NOT_TLS, translate_socket_error
-from blockstore.runtime.net.sockets import (
-    complete_handshake,
-    pace,
-)
+from blockstore.runtime.net.sockets import complete_handshake, pace
 from blockstore.runtime.net.tls_stream import Stream, TlsStream
 
 Authorize = Callable[[bytes | None, Message | None], Peer]

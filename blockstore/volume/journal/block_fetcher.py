@@ -21,10 +21,7 @@ from blockstore.chunk.reader_driver import ChunkReader, ValueRange
 from blockstore.codec.messages import Extent
 from blockstore.errors import BlockStoreError
 from blockstore.ids import DiskId
-from blockstore.runtime.deadlines import (
-    Deadline,
-    SoftDeadline,
-)
+from blockstore.runtime.deadlines import Deadline, SoftDeadline
 from blockstore.runtime.interfaces import Clock
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.lsm.block_cache import BlockCache, HeldBlocks

@@ -18,9 +18,7 @@ from blockstore.codec.messages import Extent, Placement
 from blockstore.errors import Busy
 from blockstore.ids import ChunkId, DiskId, KiB, MiB
 from blockstore.placement.policy import Policy
-from blockstore.runtime.deadlines import (
-    SoftDeadline,
-)
+from blockstore.runtime.deadlines import SoftDeadline
 from blockstore.runtime.loop.slices import Sliced, for_each_slice, run_sliced
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.journal.block_fetcher import read_blocks

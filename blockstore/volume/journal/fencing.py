@@ -26,20 +26,12 @@ from blockstore.codec.messages import (
     RepairFragment,
 )
 from blockstore.codec.wire.general_messages import check_response
-from blockstore.config import (
-    ATTEMPT_SECONDS,
-    CHUNK_BYTES_MAX,
-    NODE_LEASE_SECONDS,
-    OPERATION_SECONDS,
-)
+from blockstore.config import ATTEMPT_SECONDS, CHUNK_BYTES_MAX, NODE_LEASE_SECONDS, OPERATION_SECONDS
 from blockstore.control.transactions.decommission import LOST
 from blockstore.errors import BlockStoreError, Busy, StaleEpoch, Unavailable, kind_words
 from blockstore.ids import ChunkId, DiskId, MiB, NodeId
 from blockstore.placement.policy import Policy
-from blockstore.runtime.deadlines import (
-    Attempt,
-    SoftDeadline,
-)
+from blockstore.runtime.deadlines import Attempt, SoftDeadline
 from blockstore.runtime.interfaces import Address, RpcResponse
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.journal.control_record import ControlRecordWriter, Deposed

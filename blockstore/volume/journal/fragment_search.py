@@ -12,9 +12,7 @@ from blockstore.codec.messages import FindFragments, FragmentState, Placement
 from blockstore.codec.wire.general_messages import check_response
 from blockstore.errors import BlockStoreError
 from blockstore.ids import ChunkId, DiskId
-from blockstore.runtime.deadlines import (
-    Attempt,
-)
+from blockstore.runtime.deadlines import Attempt
 from blockstore.volume.chunks.inventory import find_moved_fragments
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.chunks.table import with_disk

@@ -20,16 +20,12 @@ from blockstore.codec.files.control_record import AuditRecord, JournalChunk, Vol
 from blockstore.codec.files.manifest_slices import decode_manifest_sliced
 from blockstore.codec.files.run_file import CheckpointRoot, IndexReader, RunInfo, decode_root
 from blockstore.codec.messages import SealFragment
-from blockstore.config import (
-    ATTEMPT_SECONDS,
-)
+from blockstore.config import ATTEMPT_SECONDS
 from blockstore.control.state import audit_trail
 from blockstore.control.transactions.deleted_parents import is_deleted_parent
 from blockstore.errors import BlockStoreError, Corrupt, QuorumLost
 from blockstore.ids import ChunkId, DiskId, MiB
-from blockstore.runtime.deadlines import (
-    Deadline,
-)
+from blockstore.runtime.deadlines import Deadline
 from blockstore.runtime.interfaces import RpcResponse
 from blockstore.runtime.loop.slices import run_sliced
 from blockstore.volume.chunks.node_services import OwnerServices

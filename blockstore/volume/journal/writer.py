@@ -49,10 +49,7 @@ from blockstore.codec.files.journal_record import (
     total_replay_cost,
 )
 from blockstore.codec.messages import Extent, Placement, condition_keys
-from blockstore.config import (
-    JOURNAL_BATCH_BYTES_MAX,
-    JOURNAL_BATCHES_IN_FLIGHT,
-)
+from blockstore.config import JOURNAL_BATCH_BYTES_MAX, JOURNAL_BATCHES_IN_FLIGHT
 from blockstore.errors import BlockStoreError, FragmentFull, StaleEpoch
 from blockstore.ids import ChunkId, DiskId, RequestId, SessionId
 from blockstore.volume.chunks.table import OPEN

@@ -24,11 +24,7 @@ from blockstore.backoff import backoff_delay
 from blockstore.chunk.lateness import MemberLateness
 from blockstore.chunk.writer import ChunkWriter
 from blockstore.codec.messages import AppendFragment, FragmentAppended
-from blockstore.config import (
-    CHUNK_BYTES_MAX,
-    MEMBER_LATE_SECONDS,
-    RESERVE_JOURNAL_BYTES,
-)
+from blockstore.config import CHUNK_BYTES_MAX, MEMBER_LATE_SECONDS, RESERVE_JOURNAL_BYTES
 from blockstore.control.state.group_table import tables_due
 from blockstore.control.transactions.deleted_parents import is_deleted_parent
 from blockstore.errors import (

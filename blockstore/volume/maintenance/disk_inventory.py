@@ -33,9 +33,7 @@ from blockstore.codec.messages import (
 from blockstore.codec.wire.general_messages import Request, check_response
 from blockstore.errors import BlockStoreError, Unavailable, kind_words
 from blockstore.ids import ChunkId, DiskId, VolumeId
-from blockstore.runtime.deadlines import (
-    Attempt,
-)
+from blockstore.runtime.deadlines import Attempt
 from blockstore.runtime.loop.slices import Sliced, for_each_slice, run_sliced
 from blockstore.volume.chunks.chunk_map import ChunkMap
 from blockstore.volume.chunks.inventory import DiskInventory, find_moved_fragments, is_stray

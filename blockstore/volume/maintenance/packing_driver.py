@@ -15,14 +15,10 @@ import trio
 from blockstore.chunk.client import DataWriter
 from blockstore.codec.feature_level import LEVEL_WITH_PARTIAL_MOVES
 from blockstore.codec.messages import Extent
-from blockstore.config import (
-    APPEND_BYTES_MAX,
-)
+from blockstore.config import APPEND_BYTES_MAX
 from blockstore.errors import BlockStoreError, Busy
 from blockstore.ids import ChunkId
-from blockstore.runtime.deadlines import (
-    SoftDeadline,
-)
+from blockstore.runtime.deadlines import SoftDeadline
 from blockstore.volume.chunks.entry import PACKED
 from blockstore.volume.journal.block_fetcher import with_blocks
 from blockstore.volume.journal.owner_context import OwnerContext

@@ -18,15 +18,10 @@ import trio
 
 from blockstore.codec.messages import CompareFragments
 from blockstore.codec.wire.general_messages import check_response
-from blockstore.config import (
-    OPERATION_SECONDS,
-    SCRUB_SECONDS,
-)
+from blockstore.config import OPERATION_SECONDS, SCRUB_SECONDS
 from blockstore.errors import BlockStoreError
 from blockstore.ids import ChunkId, MiB
-from blockstore.runtime.deadlines import (
-    Attempt,
-)
+from blockstore.runtime.deadlines import Attempt
 from blockstore.volume.chunks.disk_selection import NO_DISK
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.chunks.repair import RepairPlanner

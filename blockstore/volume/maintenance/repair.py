@@ -33,11 +33,7 @@ from blockstore.placement.replacement import choose_replacement
 from blockstore.placement.spread import MachineSpread, spreads_over_machines
 from blockstore.placement.topology import Topology, TopologyDisk
 from blockstore.runtime.cycles import weak_callback
-from blockstore.runtime.deadlines import (
-    Attempt,
-    Deadline,
-    SoftDeadline,
-)
+from blockstore.runtime.deadlines import Attempt, Deadline, SoftDeadline
 from blockstore.runtime.interfaces import Address
 from blockstore.runtime.loop.slices import run_sliced
 from blockstore.volume.chunks.class_rules import ClassRules

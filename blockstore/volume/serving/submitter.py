@@ -9,19 +9,13 @@ from blockstore.codec.files.journal_record import ChunkOpenedRecord, JournalReco
 from blockstore.codec.files.run_file import Result
 from blockstore.codec.grant import grant_token
 from blockstore.codec.messages import Failed, Grant, Granted, VolumeCall
-from blockstore.config import (
-    CHUNK_BYTES_MAX,
-    RESERVE_CHUNK_BYTES,
-    RESERVE_RUN_BYTES,
-)
+from blockstore.config import CHUNK_BYTES_MAX, RESERVE_CHUNK_BYTES, RESERVE_RUN_BYTES
 from blockstore.control.transactions.deleted_parents import is_deleted_parent
 from blockstore.errors import BlockStoreError, QuorumLost, Unavailable
 from blockstore.ids import ChunkId, DiskId, RequestId
 from blockstore.placement.balance import local_replica_disks
 from blockstore.placement.policy import Policy
-from blockstore.runtime.deadlines import (
-    Deadline,
-)
+from blockstore.runtime.deadlines import Deadline
 from blockstore.runtime.interfaces import IncomingCall
 from blockstore.volume.chunks.open_groups import groups_for_new_chunk
 from blockstore.volume.chunks.table import DATA, PACKED, RUN

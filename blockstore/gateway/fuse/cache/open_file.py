@@ -97,8 +97,8 @@ class OpenFile(Generic[NodeT]):
         self.fsync_error: Exception | None = None
         """The last error that a writer's fsync got. It is current only while `reported_error` is set."""
         self.guards: list[Guard] = []
-        self._may_lack_locks = False
         """Conditions that make every flush depend on the locks that local processes hold on the file."""
+        self._may_lack_locks = False
 
     # --- file operations
 
