@@ -47,6 +47,16 @@ class MemberLateness:
                 self._seen[disk] = min(waited, STALL_SECONDS_MAX), -math.inf
         return stalled
 
+    def find_wasted_seconds(self, writer: ChunkWriter, failed: DiskId, now: float) -> float:
+        """Return the transfer time that a member's failure wastes, or 0 if the others are silent too."""
+        heard = [
+            disk
+            for shard_index, disk in writer.members
+            if disk != failed
+            and all(now - call.heard_at < ALL_SILENT_SECONDS for call in writer.owed_attempts(shard_index))
+        ]
+        return self.find_latency(heard) if heard else 0.0
+
     def _is_stalled(self, writer: ChunkWriter, member: Member, owing: list[Member], now: float) -> bool:
         shard_index, disk = member
         attempts = writer.owed_attempts(shard_index)
@@ -58,15 +68,18 @@ class MemberLateness:
         if comparable:
             # A minority may just have had the better share of the link, so then only a pause counts.
             waited = now - (since if len(comparable) >= len(owing) else moved_at)
-            return waited > max(MEMBER_LATE_SECONDS, LAG_FACTOR * self._latency(comparable))
+            return waited > max(MEMBER_LATE_SECONDS, LAG_FACTOR * self.find_latency(comparable))
         usual_seconds = max(2 * own_seconds, moved_at - since)
         if done and len(owing) == 1:
-            return now - moved_at > max(MEMBER_LATE_SECONDS, LAG_FACTOR * self._latency(done), usual_seconds)
+            return now - moved_at > max(
+                MEMBER_LATE_SECONDS, LAG_FACTOR * self.find_latency(done), usual_seconds
+            )
         calls = [attempt for index, _ in owing for attempt in writer.owed_attempts(index)]
         heard_at = max([since, *(call.heard_at for call in calls if call.heard_at > call.began)])
         return now - heard_at > max(
             ALL_SILENT_SECONDS if len(owing) > 1 else MEMBER_LATE_SECONDS, usual_seconds
         )
 
-    def _latency(self, disks: list[DiskId]) -> float:
+    def find_latency(self, disks: list[DiskId]) -> float:
+        """Return the recent latency of the slowest of these disks."""
         return max(self._seen.get(disk, _UNKNOWN)[0] for disk in disks)

@@ -42,7 +42,7 @@ from blockstore.errors import (
 from blockstore.ids import ChunkId, DiskId, MiB
 from blockstore.runtime.deadlines import Deadline, SoftDeadline, exclude, restart
 from blockstore.runtime.interfaces import Address, Buffer, Caller, CallGroup, RpcResponse, bulk_address
-from blockstore.runtime.window import GROW_SECONDS, SendWindow
+from blockstore.runtime.window import GROW_SECONDS, SHRINK_SECONDS, SendWindow
 
 log = logging.getLogger(__name__)
 
@@ -72,6 +72,8 @@ SHARE_BYTES = 8 * MiB
 
 AVOID_SECONDS = 5.0
 """How long a disk is excluded from new chunks after a failed append."""
+AVOID_FACTOR, AVOID_SECONDS_MAX = 10, 60.0
+"""On a slow link, it is excluded for this multiple of the transfer time that another failure would waste."""
 
 FAILURES_MAX = 8
 """Consecutive chunks that may fail without progress before the last error is raised.
@@ -91,10 +93,11 @@ _SPARE_SHARDS_MAX = 16
 class _Chunk:
     """A granted chunk that this writer appends to."""
 
-    __slots__ = ("core", "error", "in_flight_bytes", "is_closed", "is_reported", "n_users")
+    __slots__ = ("core", "error", "in_flight_bytes", "is_closed", "is_provisional", "is_reported", "n_users")
 
-    def __init__(self, core: ChunkWriter) -> None:
+    def __init__(self, core: ChunkWriter, *, is_provisional: bool) -> None:
         self.core = core
+        self.is_provisional = is_provisional  # It lacks avoided disks, so the owner seals it after a commit.
         self.in_flight_bytes = 0
         self.n_users = 0
         self.is_closed = False  # accepts no more appends
@@ -196,10 +199,16 @@ class DataWriter:
             position = await self._append(chunk, view, position, extents, deadline, part_bytes)
             if position > before:
                 n_failures = 0
+                if chunk.is_provisional and position == view.nbytes:
+                    await self._wait_for_other_appends(chunk, deadline)
             elif chunk.error is not None:
                 n_failures += 1
                 failure_detail = f" The last attempt failed: {chunk.error}"
                 if n_failures >= FAILURES_MAX and not _is_transient(chunk.error):
+                    if isinstance(chunk.error, FragmentSealed | FragmentFull):
+                        raise Unavailable(
+                            f"The write failed because {n_failures} chunks in a row ended before it arrived."
+                        ) from chunk.error
                     raise chunk.error
                 if n_failures > 1:  # the first failure is the ordinary loss of a member
                     pause = backoff_delay(
@@ -207,6 +216,12 @@ class DataWriter:
                     )
                     await self._caller.sleep(pause)
         return tuple(extents)
+
+    async def _wait_for_other_appends(self, chunk: _Chunk, deadline: Deadline) -> None:
+        """Delay a commit after which the owner would seal a closed chunk under other writes' appends."""
+        while chunk.is_closed and chunk.in_flight_bytes and isinstance(deadline, SoftDeadline):
+            await self._caller.sleep(_CHECK_SECONDS)  # Each of those writes has a deadline.
+            deadline.restart(self._caller.now())
 
     def abandon_chunks(self, chunks: Collection[ChunkId]) -> None:
         """Stop appending to the given chunks."""
@@ -246,9 +261,10 @@ class DataWriter:
         now = self._caller.now()
         self._avoid_until = {disk: until for disk, until in self._avoid_until.items() if until > now}
         finished, self._finished = self._finished, []
+        avoided = tuple(sorted(self._avoid_until))
         self._granting.append(deadline)
         try:
-            granted = await self._grant(tuple(finished), tuple(sorted(self._avoid_until)), deadline)
+            granted = await self._grant(tuple(finished), avoided, deadline)
         except BaseException:
             self._finished = finished + self._finished  # the owner may not have received them
             raise
@@ -268,7 +284,8 @@ class DataWriter:
                 "Invalid response from the node that serves the volume: it allocated chunk "
                 f"{granted.chunk}, which is not writable."
             )
-        chunk = _Chunk(ChunkWriter(granted.chunk, granted.epoch, placement, capacity, granted.token))
+        core = ChunkWriter(granted.chunk, granted.epoch, placement, capacity, granted.token)
+        chunk = _Chunk(core, is_provisional=bool(avoided) and not all(placement.disks))
         self._open.append(chunk)
         return chunk
 
@@ -299,8 +316,12 @@ class DataWriter:
         # These errors are not the disk's fault.
         if not isinstance(error, (StaleEpoch, FragmentSealed, FragmentFull, Busy)):
             now = self._caller.now()
-            self._avoid_until[disk] = now + AVOID_SECONDS
+            seconds = AVOID_FACTOR * self._lateness.find_wasted_seconds(chunk.core, disk, now)
+            self._avoid_until[disk] = now + min(max(AVOID_SECONDS, seconds), AVOID_SECONDS_MAX)
             self._nodes.suspect(disk, now)
+        elif isinstance(error, FragmentSealed) and chunk.is_provisional and not chunk.core.acknowledged:
+            limit = self._caller.now() + AVOID_SECONDS  # An older owner would seal the next chunk early too.
+            self._avoid_until = {other: min(until, limit) for other, until in self._avoid_until.items()}
 
     # --- appends
 
@@ -363,6 +384,10 @@ class DataWriter:
         self.window.on_completed(piece.n_bytes, now - piece.posted)
         self._release(chunk, piece)
         self._recycle_shards(piece.parity)
+        if chunk.is_provisional:
+            seconds = self._lateness.find_latency([disk for _, disk in chunk.core.members])
+            if seconds > SHRINK_SECONDS:
+                self._close(chunk)  # The seal would waste later appends.
 
     def _release(self, chunk: _Chunk, piece: _Piece) -> None:
         """Remove a piece from the bytes in flight."""

@@ -129,6 +129,12 @@ class RepairTask:
 
 Fragment = tuple[ChunkId, int]
 
+UNREFERENCED_SECONDS_MAX = 60.0
+"""How long a chunk with holes may stay open while nothing refers to it.
+
+Its writer may have chosen the holes, and on a slow link, no append would arrive before an immediate seal.
+"""
+
 
 class ShardNeeds(NamedTuple):
     """The shards of a chunk that are lost, and those that must move."""
@@ -148,6 +154,7 @@ class RepairPlanner:
         """Number of under-protected chunks, and the number of failures that the worst one tolerates."""
         self.chunks_to_seal: tuple[ChunkId, ...] = ()
         """Open non-journal chunks that must be sealed so that they can be repaired."""
+        self._deferred_since: dict[ChunkId, float | None] = {}
         self.crowded_journals: tuple[ChunkId, ...] = ()
         """Open journal chunks that the journal must leave so that their replicas can be moved apart."""
         self.broken: set[ChunkId] = set()
@@ -216,6 +223,7 @@ class RepairPlanner:
     def _check_open_chunks(self, seen: DiskStates, under_protected: Counter[int]) -> None:
         """Find the open chunks to seal, and count those that are under-protected or must move."""
         to_end, crowded_journals = list[ChunkId](), list[ChunkId]()
+        deferred: dict[ChunkId, float | None] = {}
         for chunk, entry in self._table.open_chunks():
             disks, can_end = entry.placement.disks, entry.purpose != JOURNAL
             if can_end and chunk in self.broken:
@@ -228,12 +236,27 @@ class RepairPlanner:
             holes = disks.count(NO_DISK)
             own = seen.for_chunk(entry.is_metadata)
             is_slow = not own.slow.isdisjoint(disks)
-            if can_end and (is_slow or leaving or len(lost) > holes or (holes and own.has_complete_groups)):
+            if can_end and (is_slow or leaving or len(lost) > holes):
                 to_end.append(chunk)
+            elif can_end and holes and own.has_complete_groups:
+                to_end.append(chunk)
+                if not entry.committed:
+                    deferred[chunk] = self._deferred_since.get(chunk)
             elif leaving and seen.to_relocate(entry.group_key):
                 crowded_journals.append(chunk)
         self.broken.intersection_update(to_end)
         self.chunks_to_seal, self.crowded_journals = tuple(to_end), tuple(crowded_journals)
+        self._deferred_since = deferred
+
+    def select_due_seals(self, now: float) -> tuple[ChunkId, ...]:
+        """Return those of `chunks_to_seal` that do not wait for their writer's first commit."""
+        waiting = set[ChunkId]()
+        for chunk, since in self._deferred_since.items():
+            if since is None:
+                self._deferred_since[chunk] = now
+            if since is None or now - since < UNREFERENCED_SECONDS_MAX:
+                waiting.add(chunk)
+        return tuple(chunk for chunk in self.chunks_to_seal if chunk not in waiting)
 
     def _waiting_tasks(
         self, by_urgency: Mapping[tuple[bool, int], list[ChunkGroup]], seen: DiskStates

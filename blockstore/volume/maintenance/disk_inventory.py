@@ -442,7 +442,7 @@ class DiskExaminer:
         """
         for chunk in self._repairs.crowded_journals:
             self._leave_journal(chunk)
-        to_end = self._repairs.chunks_to_seal[:PAGE_FRAGMENTS]
+        to_end = self._repairs.select_due_seals(self._services.clock.now())[:PAGE_FRAGMENTS]
         if not to_end:
             return
         states_by_chunk: dict[ChunkId, list[FragmentState]] = {}

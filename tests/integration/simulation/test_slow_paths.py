@@ -122,3 +122,23 @@ def test_version_that_moves_during_a_long_read_is_read_again(monkeypatch):
         assert trio.current_time() - began > OPERATION_SECONDS
 
     run(script, "replicated(1)", 1)
+
+
+@pytest.mark.parametrize(("size", "n_tasks", "n_rounds"), [(16 * MiB, 1, 2), (MiB, 6, 5)])
+def test_slow_client_that_cannot_reach_one_member(size, n_tasks, n_rounds):
+    """The owner reaches all disks, so it wants to seal and repair the chunks that this client asks for."""
+
+    async def script(slow):
+        async def put():
+            for _ in range(n_rounds):
+                await slow.bucket.put("a", DATA[:size])
+
+        [volume] = await slow.store.buckets()
+        slow.limit(client_mbit=10, round_trip=0.04)
+        slow.world.rpc.cut(CLIENT, slow.cluster.node(volume.owner % 3 + 1).machine.name)
+        await slow.measure(*[put] * n_tasks)
+        # Two copies, and a window for each try at the third member, which is once a minute.
+        assert slow.world.links.sent_bytes[CLIENT] < 2 * (size * n_tasks * n_rounds + 17 * MiB)
+        await slow.check_value("a", DATA[:size])
+
+    run(script)

@@ -14,7 +14,7 @@ from blockstore.codec.checksum import crc32c
 from blockstore.codec.erasure import erasure_code
 from blockstore.codec.messages import Extent
 from blockstore.config import KEEPALIVE_SECONDS, MEMBER_LATE_SECONDS
-from blockstore.errors import BlockStoreError, DeadlineExceeded, PermissionDenied, Unavailable
+from blockstore.errors import BlockStoreError, DeadlineExceeded, FragmentSealed, PermissionDenied, Unavailable
 from blockstore.ids import DiskId, KiB, MiB
 from blockstore.runtime.interfaces import Message
 from tests.unit.chunk.fake_nodes import FakeCluster, drive
@@ -237,17 +237,24 @@ def test_when_every_disk_fails_others_are_tried_until_the_deadline() -> None:
     assert cluster.n_grants > writer_driver.FAILURES_MAX
 
 
-def test_repeated_refusal_is_raised() -> None:
+@pytest.mark.parametrize(
+    ("refusal", "raised"),
+    [
+        (PermissionDenied("You were not granted this chunk."), PermissionDenied),
+        (FragmentSealed(0), Unavailable),
+    ],
+)
+def test_repeated_refusal_is_raised(refusal, raised) -> None:
     cluster = FakeCluster(3, blocking=True)
 
     def refuse(message: Message, payload: bytes) -> tuple[Message, bytes]:
-        raise PermissionDenied("You were not granted this chunk.")
+        raise refusal
 
     for node in cluster.nodes.values():
         node.serve = refuse  # type: ignore[method-assign]
     placed = cluster.place(1, 2)
     cluster.place = lambda k, m: placed  # type: ignore[method-assign]
-    with pytest.raises(PermissionDenied):
+    with pytest.raises(raised):
         drive(writer_of(cluster, 1, 2).write(b"x" * 1000, 600.0))
     assert cluster.n_grants == writer_driver.FAILURES_MAX
 

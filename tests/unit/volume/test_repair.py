@@ -5,7 +5,7 @@ from __future__ import annotations
 from copy import copy
 from dataclasses import replace
 
-from blockstore.codec.messages import FragmentState, Placement
+from blockstore.codec.messages import Extent, FragmentState, Placement
 from blockstore.ids import ChunkId, DiskId, KiB, MiB, SessionId, VolumeId
 from blockstore.runtime.loop.slices import run_unsliced
 from blockstore.volume.chunks.inventory import DiskInventory, find_moved_fragments, is_stray
@@ -96,6 +96,20 @@ def test_a_silent_disk_is_waited_for() -> None:
     assert repairs.tasks == ()
     assert repairs.stats() is None
     assert repairs.sources(chunk(1), disk_states(1, 2, 3, silent=(3,))) == (1, 2, 0)
+
+
+def test_chunk_with_a_hole_is_sealed_after_its_first_commit_or_a_minute() -> None:
+    chunks = table(o1=(1, 2, 0), o2=(1, 2, 0), o3=(1, 9, 0))
+    repairs = RepairPlanner(VOLUME, chunks)
+
+    def due(now):
+        repairs.scan(disk_states(1, 2, 3))
+        return repairs.select_due_seals(now)
+
+    assert due(100) == (chunk(3),)
+    chunks.add_live([Extent(chunk(1), 0, 10, 10, 0)])
+    assert due(101) == due(159) == (chunk(1), chunk(3))
+    assert due(160) == (chunk(1), chunk(2), chunk(3))
 
 
 def test_open_data_chunks_are_sealed_when_a_member_is_lost() -> None:
