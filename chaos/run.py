@@ -265,20 +265,24 @@ class _Run:
     async def _wait_until_repaired(self) -> None:
         """Start a scrub and wait until all damage is repaired. The clients keep running."""
         began, wall = time.monotonic(), time.time()
+        started, pending = set[int](), "no status"
         with trio.move_on_after(REPAIR_SECONDS_MAX):
-            await self._store.scrub(begin=True)
             while True:
                 try:
-                    is_read = all(disk.finished > wall for disk in await self._store.scrub())
+                    disks = await self._store.scrub()
+                    if any(disk.disk not in started for disk in disks):  # A scrub skips offline nodes.
+                        started.update(disk.disk for disk in await self._store.scrub(begin=True))
+                    unread = [disk.disk for disk in disks if disk.finished <= wall]
                     status = await self._store.status(timeout=2.0)
-                    codes = {fact.code for fact in status.facts}
-                    if is_read and not status.repairs and not codes & DAMAGE_CODES:
+                    codes = {fact.code for fact in status.facts} & DAMAGE_CODES
+                    pending = f"unscrubbed disks {unread}, repairs {status.repairs}, codes {sorted(codes)}"
+                    if disks and not (unread or status.repairs or codes):
                         self._log(f"   repair completed in {time.monotonic() - began:.1f} s")
                         return
                 except BlockStoreError as error:
                     self._log(f"status request failed, retrying: {error}")
                 await trio.sleep(0.2)
-        self._violate(f"repair is incomplete after {REPAIR_SECONDS_MAX:.0f} s")
+        self._violate(f"repair is incomplete after {REPAIR_SECONDS_MAX:.0f} s: {pending}")
 
     def _violate(self, text: str) -> None:
         self._verdict.violations.append(text)
