@@ -14,6 +14,7 @@ from typing import Any
 
 import trio
 
+from blockstore.chunk.node_table import NodeTable
 from blockstore.chunk.striping import pieces_of
 from blockstore.client.session import VolumeSession
 from blockstore.codec.files.journal_record import ChunkOpenedRecord, HiddenKeyDroppedRecord, JournalRecord
@@ -59,8 +60,8 @@ class SyntheticSession(VolumeSession):
 
         caller = SimpleNamespace(now=trio.current_time, sleep=trio.sleep, shield=lambda _: nullcontext())
         cluster: Any = SimpleNamespace(
-            caller=caller, nodes=None, near=None, rng=random.Random(1), supports_level=supports_level,
-            new_backoff=lambda: None, new_attempts=lambda: None,
+            caller=caller, nodes=NodeTable(), near=None, rng=random.Random(1),
+            supports_level=supports_level, new_backoff=lambda: None, new_attempts=lambda: None,
         )  # fmt: skip
         super().__init__(cluster, "synthetic", "bucket", VOLUME)
         self._reader: Any = _Reader()
