@@ -236,7 +236,10 @@ class ChunkReader:
             until = min(float(deadline), self._caller.now() + LOCATE_SECONDS)
             for read in reads:
                 if local.should_locate(read.address, read.range):
-                    await local.find(read.address, read.range, until)
+                    is_bulk = read.range.length >= BULK_BYTES_MIN  # The other connection may not be open.
+                    await local.find(
+                        bulk_address(read.address) if is_bulk else read.address, read.range, until
+                    )
 
     async def _read_by_members(self, requests: Sequence[ValueRange], deadline: Deadline) -> list[bytes]:
         """Read the ranges from as many members of each chunk as necessary."""

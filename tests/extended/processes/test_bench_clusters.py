@@ -41,7 +41,7 @@ async def audited(cluster, *args):
 command._measure = audited
 command.baselines.FILE_BYTES = command.baselines.SENT_BYTES = device_workloads.FILLED_BYTES = 8 * 2**20
 next(option for option in command.bench.params if option.name == "n_nodes").type.min = 3
-options = ["--dir", sys.argv[1], "--only", sys.argv[2], "--nodes", "3", "--runs", "1", "--seconds", "0.1"]
+options = ["--dir", sys.argv[1], "--only", sys.argv[2], "--nodes", "3", "--runs", "1", "--seconds", "1"]
 sys.exit(main.run(["bench", *options]))
 """
 
