@@ -27,13 +27,13 @@ class File:
         self.inode, self.node = SimpleNamespace(size=size), SimpleNamespace(id=1)
         self.cached_version: int | None = 1
         self.fetched: list[tuple[int, int]] = []
+        self.fetch_seconds, self.uncached_version = 0.001, 1
         self.error: BaseException | None = None
 
     async def fetch(self, start: int, end: int) -> tuple[int, list[bytes]]:
-        version = self.cached_version
-        assert version is not None
+        version = self.cached_version or self.uncached_version
         self.fetched.append((start // MiB, -(-end // MiB)))
-        await trio.sleep(0.001)
+        await trio.sleep(self.fetch_seconds)
         if self.error is not None:
             raise self.error
         spans = range(start // MiB, -(-end // MiB))
@@ -73,8 +73,8 @@ def test_random_1_mib_reads_trigger_no_read_ahead() -> None:
 
 
 async def read(ahead: FileReadAhead, file: Any, start: int, end: int) -> bytes | None:
-    await ahead.wait(file, start, end)
-    result = ahead.find(file, start, end)
+    with ahead.reading(file, start):
+        result = ahead.find(file, start, end, await ahead.wait(file, start, end))
     return None if result is None else b"".join(result)
 
 
@@ -94,7 +94,7 @@ async def test_only_current_version_is_returned(ahead: FileReadAhead) -> None:
     ahead.prefetch(file, MiB, 4)
     assert await read(ahead, file, MiB, MiB + 2) == bytes([1, 1])
     file.cached_version = None  # the cached version has expired
-    assert await read(ahead, file, MiB, MiB + 2) is None
+    assert ahead.find(file, MiB, MiB + 2) is None
     file.cached_version = 1
     assert await read(ahead, file, MiB, MiB + 2) == bytes([1, 1])
     file.cached_version = 2
@@ -143,3 +143,35 @@ async def test_idle_readers_release_their_budget(
     ahead.prefetch(other, MiB, SPANS_AHEAD)
     assert await read(ahead, other, MiB, MiB + 2) == bytes([1, 1])
     assert {file for file, _ in ahead._pieces} == {other}
+
+
+async def test_unaligned_reads_keep_the_spans_that_they_need(ahead: FileReadAhead) -> None:
+    file: Any = File(30 * MiB)
+    ahead.prefetch(file, MiB, SPANS_AHEAD)
+    for start in range(7 * MiB // 4, 28 * MiB, MiB):
+        ahead.prefetch(file, start + MiB, SPANS_AHEAD, MiB)
+        assert await read(ahead, file, start, start + MiB) is not None
+
+
+@pytest.mark.parametrize("is_same_file", [False, True])
+async def test_read_that_waits_for_a_slow_link_keeps_its_span(
+    ahead: FileReadAhead, nursery: trio.Nursery, autojump_clock: trio.testing.MockClock, is_same_file: bool
+) -> None:
+    async def read_elsewhere() -> None:
+        await trio.sleep(IDLE_SECONDS + 1)
+        ahead.prefetch(file if is_same_file else File(99 * MiB), 6 * MiB, SPANS_AHEAD)
+
+    file: Any = File(99 * MiB)
+    file.fetch_seconds = 2 * IDLE_SECONDS
+    ahead.prefetch(file, MiB, SPANS_AHEAD)
+    nursery.start_soon(read_elsewhere)
+    assert await read(ahead, file, MiB, MiB + 2) == bytes([1, 1])
+
+
+@pytest.mark.parametrize("version", [1, 2])
+async def test_spans_are_validated_after_the_lease_has_lapsed(ahead: FileReadAhead, version: int) -> None:
+    file: Any = File(9 * MiB)
+    ahead.prefetch(file, MiB, SPANS_AHEAD)
+    assert await read(ahead, file, MiB, MiB + 2)
+    file.cached_version, file.uncached_version = None, version
+    assert await read(ahead, file, MiB, MiB + 2) == (bytes([1, 1]) if version == 1 else None)

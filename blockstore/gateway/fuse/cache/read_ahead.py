@@ -13,7 +13,8 @@ anyway.
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
 
 import trio
 
@@ -74,6 +75,7 @@ class FileReadAhead:
     def __init__(self) -> None:
         self._pieces: dict[tuple[OpenFile[FuseNode], int], PrefetchedSpan] = {}
         self._read_at: dict[OpenFile[FuseNode], float] = {}  # ordered from least to most recently read
+        self._waiting: list[tuple[OpenFile[FuseNode], int]] = []  # the file and offset of each blocked read
         self._nursery: trio.Nursery | None = None
 
     async def run(self) -> None:
@@ -81,8 +83,11 @@ class FileReadAhead:
         async with trio.open_nursery() as self._nursery:
             await trio.sleep_forever()
 
-    def prefetch(self, file: OpenFile[FuseNode], start: int, n_spans: int) -> None:
-        """Start prefetching up to `n_spans` spans for a sequential reader at offset `start`."""
+    def prefetch(self, file: OpenFile[FuseNode], start: int, n_spans: int, read_bytes: int = 0) -> None:
+        """Start prefetching up to `n_spans` spans for a sequential reader at offset `start`.
+
+        The reader still needs the `read_bytes` before that offset.
+        """
         n_spans = min(n_spans, self._share(file))
         pieces, end = self._pieces, -(-file.inode.size // SPAN_BYTES)
         first = max(1, start // SPAN_BYTES)  # the first span is fetched on open
@@ -91,7 +96,8 @@ class FileReadAhead:
             first += 1
         if self._nursery is None or first >= last or (last - first < n_spans // 2 and last < end):
             return
-        self.drop(file, (start - OUT_OF_ORDER_BYTES) // SPAN_BYTES)
+        needed = [offset for reader, offset in self._waiting if reader is file]
+        self.drop(file, min(start - OUT_OF_ORDER_BYTES, start - read_bytes, *needed) // SPAN_BYTES)
         if len(pieces) + last - first > SPANS_MAX:
             return  # other readers temporarily exceed their share
         batch = [pieces.setdefault((file, span), PrefetchedSpan()) for span in range(first, last)]
@@ -100,11 +106,17 @@ class FileReadAhead:
     def _share(self, file: OpenFile[FuseNode]) -> int:
         """Mark the file as recently read, evict idle readers, and return how many spans it may prefetch."""
         now = trio.current_time()
-        self._read_at.pop(file, None)
-        self._read_at[file] = now
+        self._mark_read(file)
         while now - self._read_at[idle := next(iter(self._read_at))] > IDLE_SECONDS:
-            self.drop(idle)
+            if any(reader is idle for reader, _ in self._waiting):
+                self._mark_read(idle)
+            else:
+                self.drop(idle)
         return SPANS_MAX // len(self._read_at) - 1  # one span is the one being read
+
+    def _mark_read(self, file: OpenFile[FuseNode]) -> None:
+        self._read_at.pop(file, None)
+        self._read_at[file] = trio.current_time()
 
     async def _fetch(self, file: OpenFile[FuseNode], first: int, pieces: list[PrefetchedSpan]) -> None:
         """Prefetch consecutive spans into `pieces`, marking them done even on failure."""
@@ -120,10 +132,13 @@ class FileReadAhead:
             for piece in pieces:
                 piece.is_done.set()
 
-    def find(self, file: OpenFile[FuseNode], start: int, end: int) -> list[bytes | memoryview] | None:
+    def find(
+        self, file: OpenFile[FuseNode], start: int, end: int, fetched_version: int | None = None
+    ) -> list[bytes | memoryview] | None:
         """Return the byte range if it is prefetched and current, and otherwise None."""
         parts: list[bytes | memoryview] = []
-        version = file.cached_version
+        if (version := file.cached_version) is None:
+            version = fetched_version
         for span in range(start // SPAN_BYTES, -(-end // SPAN_BYTES)):
             piece = self._pieces.get((file, span))
             if piece is None or not piece.is_done.is_set() or version is None:
@@ -135,12 +150,28 @@ class FileReadAhead:
             parts.append(piece.data[low:high])
         return parts
 
-    async def wait(self, file: OpenFile[FuseNode], start: int, end: int) -> None:
-        """Wait for the prefetches in progress that overlap the byte range."""
+    async def wait(self, file: OpenFile[FuseNode], start: int, end: int) -> int | None:
+        """Wait for the prefetches that cover the range. Return the file's version if it had to be fetched."""
         for span in range(start // SPAN_BYTES, -(-end // SPAN_BYTES)):
             piece = self._pieces.get((file, span))
-            if piece is not None:
-                await piece.is_done.wait()
+            if piece is None:
+                return None
+            await piece.is_done.wait()
+        if start < end and file.cached_version is None:  # A congested link lets the cache's lease lapse.
+            with suppress(OSError, BlockStoreError):  # the actual read will report the error
+                return (await file.fetch(start, start + 1))[0]
+        return None
+
+    @contextmanager
+    def reading(self, file: OpenFile[FuseNode], start: int) -> Generator[None]:
+        """Keep the file's spans from `start` on while a read is blocked."""
+        self._waiting.append((file, start))
+        try:
+            yield
+        finally:
+            self._waiting.remove((file, start))
+            if file in self._read_at:
+                self._mark_read(file)
 
     def drop(self, file: OpenFile[FuseNode], until: int | None = None) -> None:
         """Discard the file's spans before the index `until`, or by default all its read-ahead state."""

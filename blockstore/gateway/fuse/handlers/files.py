@@ -90,14 +90,16 @@ class FileHandlers:
             return file.read_now(start, n_bytes)
         n_spans = 0 if handle.flags & os.O_DIRECT else handle.reader.read(start, end)
         if n_spans and file.is_clean:
-            self._state.read_ahead.prefetch(file, end, n_spans)
+            self._state.read_ahead.prefetch(file, end, n_spans, end - start)
         data = file.read_now(start, n_bytes)
         return self._read_ahead(file, start, end) if data is None and n_spans else data
 
-    def _read_ahead(self, file: OpenFile[FuseNode], start: int, end: int) -> Reply | None:
+    def _read_ahead(
+        self, file: OpenFile[FuseNode], start: int, end: int, fetched_version: int | None = None
+    ) -> Reply | None:
         """Return already prefetched data for the range if the file is clean, else None."""
         is_stored = file.is_clean and not file.busy.locked()
-        return self._state.read_ahead.find(file, start, end) if is_stored else None
+        return self._state.read_ahead.find(file, start, end, fetched_version) if is_stored else None
 
     def write_now(self, r: FuseRequest) -> bytes | None:
         """Buffer a WRITE and return the reply, or return None if the write has to wait."""
@@ -386,12 +388,12 @@ class FileHandlers:
         number, start, n_bytes, *_ = p.READ_IN.unpack_from(r.body)
         handle = self._state.handle(number)
         file, end = handle.file, min(start + n_bytes, handle.file.inode.size)
-        if not handle.flags & os.O_DIRECT:
-            await self._state.read_ahead.wait(file, start, end)
-            data = self._read_ahead(file, start, end)
-            if data is not None:
-                return data
-        return await file.read(start, n_bytes)
+        if handle.flags & os.O_DIRECT or file.inode.size <= SPAN_BYTES:
+            return await file.read(start, n_bytes)
+        with self._state.read_ahead.reading(file, start):
+            version = await self._state.read_ahead.wait(file, start, end)
+            data = self._read_ahead(file, start, end, version)
+            return await file.read(start, n_bytes) if data is None else data
 
     async def _write(self, r: FuseRequest) -> bytes:
         """Handle WRITE. If it comes from a memory mapping, no caller receives its error."""
