@@ -14,13 +14,13 @@ from blockstore.client.session import VolumeSession
 from blockstore.devices import claims, fencing
 from blockstore.devices.reading import fetch_span
 from blockstore.devices.writing import DeviceWriter
-from blockstore.gateway.nbd import retry, server
+from blockstore.gateway.nbd import retry, server, transmission
 from blockstore.gateway.nbd.server import unix_socket
-from blockstore.gateway.nbd.transmission import FINISH_SECONDS
 from blockstore.gateway.nbd.writer_tokens import WriterTokenStore
 from blockstore.ids import KiB, MiB
 from tests.support.nbd import harness as nbd
 from tests.support.nbd.harness import FLUSH, READ, STATUS, TRIM, WRITE, ZERO, NbdRejected, nbd_gateway
+from tests.support.waiting import LIMIT_SECONDS, NEVER_SECONDS
 
 SIZE = 8 * MiB
 
@@ -391,14 +391,15 @@ async def test_stopping_gateway_waits_for_a_write_that_advances(store, tmp_path,
 
     async def write_slowly(self, start, data):
         has_begun.set()
-        await trio.sleep(0.5 if has_progress else 1_000)
+        await trio.sleep(0.5 if has_progress else NEVER_SECONDS)
         await write(self, start, data)
 
     monkeypatch.setattr(DeviceWriter, "write", write_slowly)
     monkeypatch.setattr(server, "STOP_SECONDS", 0.05)
     if has_progress:
         monkeypatch.setattr(VolumeSession, "seconds_since_write_progress", 0.0)
-    with trio.fail_after(FINISH_SECONDS - 1):
+    monkeypatch.setattr(transmission, "FINISH_SECONDS", NEVER_SECONDS)
+    with trio.fail_after(LIMIT_SECONDS):
         async with nbd_gateway(store, tmp_path / "gateway") as connect:
             client = await connect("vm")
             await client.stream.send_all(client.request(WRITE, data=b"\1"))

@@ -18,9 +18,11 @@ If a delay is the fault that the test injects, add it to ALLOWED_SLEEPS with the
 
 ALLOWED_SLEEPS = {
     # The delay is the injected fault.
+    "backup/test_archive_checks.py": (1, "slows down a repository"),
     "backup/test_kills.py": (1, "kills a command at a random time"),
     "long/test_paused_owner.py": (1, "freezes an owner until a failover is possible"),
     "mirroring/test_slow_link.py": (1, "stalls a link for longer than one attempt"),
+    "nbd/test_gateway.py": (1, "makes a write outlast the stop of its gateway"),
     "nbd/test_pauses.py": (1, "sets the length of an outage"),
     "processes/test_daemon_bad_input.py": (1, "trickles a frame"),
     "processes/test_graceful_shutdown.py": (1, "freezes a daemon for longer than its lease"),
