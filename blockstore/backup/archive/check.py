@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property
 
 from blockstore.backup.repository import Repository, digest_of, path_of
+from blockstore.codec.files.backup_file import ListingRef
 from blockstore.codec.messages import ArchiveCheck, ArchiveView
 from blockstore.errors import Corrupt, NotFound
 
@@ -70,7 +71,7 @@ class ArchiveChecker:
         manifest = repository.read_manifest(archive.manifest)
         versions = [manifest.version, *(snapshot.version for snapshot in manifest.snapshots)]
         needed: dict[str, int] = {}
-        listings = set()
+        listings = set[ListingRef]()
         for path in versions:
             self._on_progress()
             listings.update(repository.read_version(path).listings)
