@@ -42,9 +42,10 @@ ALLOWANCES: Sequence[Allowance] = (
             ("embedded put 128 KiB", 2),
             ("embedded get 4 MiB", 4),
             ("embedded device write 1 MiB", 1),
-            ("embedded device read 1 MiB", 1),
             ("remote put 4 KiB", 1),
             ("remote put 128 KiB", 1),
+            ("remote put 4 MiB", 1),
+            ("remote device write 1 MiB", 1),
         )
     ),
     Allowance("remote get 4 MiB", "bytecodes", 5, "A timer watches for a slow replica (decision 0090)."),
