@@ -177,6 +177,7 @@ class Attachment:
                 self._run("nbd-client", "-unix", SOCKET, f"/dev/{record.disk}", *flags)
             else:
                 self._start_export(record, is_read_only)
+                # No --direct-io: the FUSE export of QEMU 7.2 corrupts writes that arrive concurrently.
                 flags = ["--find", "--show", "--partscan", *["--read-only"] * is_read_only]
                 record.disk = Path(self._run("losetup", *flags, str(self._file))).name
             record.mark = _read_disk_identity(method, record.disk)

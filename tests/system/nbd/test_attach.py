@@ -83,6 +83,15 @@ def has_ended(pid: int) -> bool:
     return status(pid)[0] == "Z"
 
 
+def test_large_writes_arrive_intact(machine: AttachHost, store: blockstore.Store, name: str) -> None:
+    """A loop device with direct I/O would send them concurrently, which QEMU's FUSE export corrupts."""
+    device, data = store.create_block_device(name, 16 * MiB), os.urandom(16 * MiB)
+    write(machine.attach(name), data)
+    assert machine.detach(name).returncode == 0
+    is_intact = device.read(0, len(data)) == data
+    assert is_intact
+
+
 def test_file_system_survives_gateway_kill_and_reattach(
     machine: AttachHost, store: blockstore.Store, name: str, tmp_path: Path
 ) -> None:
