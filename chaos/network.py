@@ -154,6 +154,10 @@ class NamespaceNetwork:
     def fast(self, sender: int) -> None:
         _run("tc", *_in(sender), "qdisc", "delete", "dev", _device(sender), "root")
 
+    def set_congestion_control(self, host: int, algorithm: str) -> None:
+        """Choose the host's TCP algorithm. Unlike a sysctl, a route can name any."""
+        _ip(host, [f"route replace {address(host).rpartition('.')[0]}.0/24 dev eth0 congctl {algorithm}"])
+
     @contextmanager
     def limited(self, host: int, mbits: int, queue_ms: int) -> Generator[None]:
         """Limit both directions of the host's link to `mbits` Mbit/s with tc-tbf(8)."""

@@ -72,6 +72,7 @@ def main() -> int:
     parser.add_argument("cases", nargs="*", help="names or globs (default: all except saturated*)")
     parser.add_argument("--list", action="store_true", help="print the names of the cases")
     parser.add_argument("--api", choices=("blocking", "trio", "asyncio"), default="blocking")
+    parser.add_argument("--tcp", choices=("cubic", "bbr", "reno"), help="default: that of this machine")
     parser.add_argument("--seconds", type=float, default=600, help="duration of saturated* (default: 600)")
     parser.add_argument("--limit", type=float, default=60, help="seconds for transfers to end (default: 60)")
     parser.add_argument("--logs", type=Path, metavar="DIR", help="keep the INFO logs in DIR/CASE/")
@@ -100,7 +101,7 @@ def main() -> int:
     signal.signal(signal.SIGALRM, _raise_timeout)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # A frozen daemon cannot exit by itself.
     options = FlowOptions(
-        args.api, nodes * (len(NODE_HOSTS) // len(nodes)), clients, args.seconds, args.limit
+        args.api, nodes * (len(NODE_HOSTS) // len(nodes)), clients, args.seconds, args.limit, args.tcp
     )
     n_missed = sum(not _report_case(case, options, args.logs) for case in cases)
     return int(n_missed > 0)

@@ -42,16 +42,20 @@ class FlowOptions:
     client_source: Sequence[str]
     saturation_seconds: float
     limit_seconds: float
+    congestion_control: str | None = None
 
 
 def run_case(case: FlowCase, options: FlowOptions, directory: Path) -> FlowResult:
     models_disks = case.bottleneck == "disks" or case.fault == "hung-disk"
-    with (
-        NamespaceNetwork(len(NODE_HOSTS + CLIENT_HOSTS)) as network,
-        running_cluster(directory, network, options.node_sources, models_disks=models_disks) as cluster,
-        blockstore.connect(cluster.location, credentials=cluster.credentials) as store,
-    ):
-        return _FlowRun(case, options, network, cluster, store).measure()
+    with NamespaceNetwork(len(NODE_HOSTS + CLIENT_HOSTS)) as network:
+        if options.congestion_control:
+            for host in NODE_HOSTS + CLIENT_HOSTS:
+                network.set_congestion_control(host, options.congestion_control)
+        with (
+            running_cluster(directory, network, options.node_sources, models_disks=models_disks) as cluster,
+            blockstore.connect(cluster.location, credentials=cluster.credentials) as store,
+        ):
+            return _FlowRun(case, options, network, cluster, store).measure()
 
 
 class _FlowRun:
