@@ -20,10 +20,19 @@ LAG_FACTOR = 4
 ALL_SILENT_SECONDS = 3 * MEMBER_LATE_SECONDS
 """The least silence of all awaited members that ends a chunk. A queue in the writer's link is more likely."""
 
+_CONGESTED_SECONDS = 0.25
 _DECAY = 0.8
 _UNKNOWN = (0.0, -math.inf)
 
 Member = tuple[int, DiskId]
+
+
+def find_lag_factor(others_seconds: float) -> float:
+    """Return how many times as long as the others a node may take while it makes progress.
+
+    If even the others were slow, the link is congested, and TCP shares it very unevenly.
+    """
+    return LAG_FACTOR * min(4.0, max(1.0, others_seconds / _CONGESTED_SECONDS))
 
 
 class MemberLateness:
@@ -66,9 +75,12 @@ class MemberLateness:
         done = [other[1] for other in writer.members if other not in owing]
         comparable = [other for other in done if self._distance(other) >= self._distance(disk)]
         if comparable:
+            seconds = self.find_latency(comparable)
+            if now - moved_at > max(MEMBER_LATE_SECONDS, LAG_FACTOR * seconds):
+                return True
             # A minority may just have had the better share of the link, so then only a pause counts.
-            waited = now - (since if len(comparable) >= len(owing) else moved_at)
-            return waited > max(MEMBER_LATE_SECONDS, LAG_FACTOR * self.find_latency(comparable))
+            limit = max(MEMBER_LATE_SECONDS, find_lag_factor(seconds) * seconds)
+            return len(comparable) >= len(owing) and now - since > limit
         usual_seconds = max(2 * own_seconds, moved_at - since)
         if done and len(owing) == 1:
             return now - moved_at > max(

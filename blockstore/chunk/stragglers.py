@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from blockstore.chunk.hedging import FIRST_BYTE_SECONDS
-from blockstore.chunk.lateness import LAG_FACTOR
+from blockstore.chunk.lateness import find_lag_factor
 from blockstore.config import ATTEMPT_SECONDS
 from blockstore.runtime.deadlines import Attempt
 from blockstore.runtime.interfaces import Address
@@ -45,11 +45,8 @@ class StragglerRule:
             for other, seconds in self._completed
             if _is_comparable(other, transfer)
         ]
-        if expected:
-            # If even the others were slow, the link is congested, and TCP shares it very unevenly.
-            factor = LAG_FACTOR * min(4.0, max(1.0, 2 * max(expected) / FIRST_BYTE_SECONDS))
-            if now - attempt.began > factor * max(expected):
-                return True
+        if expected and now - attempt.began > find_lag_factor(max(expected)) * max(expected):
+            return True
         pause_seconds = ATTEMPT_SECONDS if rivals and not expected else max([FIRST_BYTE_SECONDS, *expected])
         return now - attempt.moved_at > max(pause_seconds, attempt.earned_seconds)
 
