@@ -130,9 +130,9 @@ class RepairTask:
 Fragment = tuple[ChunkId, int]
 
 UNREFERENCED_SECONDS_MAX = 60.0
-"""How long a chunk with holes may stay open while nothing refers to it.
+"""How long a chunk that lacks fragments may stay open while nothing refers to it.
 
-Its writer may have chosen the holes, and on a slow link, no append would arrive before an immediate seal.
+On a slow link, an immediate seal would come before the first append, and waste the whole value.
 """
 
 

@@ -37,7 +37,7 @@ from blockstore.runtime.deadlines import Attempt
 from blockstore.runtime.loop.slices import Sliced, for_each_slice, run_sliced
 from blockstore.volume.chunks.chunk_map import ChunkMap
 from blockstore.volume.chunks.inventory import DiskInventory, find_moved_fragments, is_stray
-from blockstore.volume.chunks.repair import DiskStates, RepairPlanner
+from blockstore.volume.chunks.repair import UNREFERENCED_SECONDS_MAX, DiskStates, RepairPlanner
 from blockstore.volume.chunks.table import DATA, OPEN, with_disk
 from blockstore.volume.journal.checkpoint_driver import Checkpointer
 from blockstore.volume.journal.fragment_search import find_fragments
@@ -187,8 +187,8 @@ class DiskExaminer:
         self._queried_at: dict[DiskId, float] = {}
         """When each disk was last queried, successfully or not."""
         self._rests_until: dict[DiskId, float] = {}
-        self._missing_open: dict[DiskId, frozenset[ChunkId]] = {}
-        """Open chunks that were missing in the last listing. They are sealed if they are missing again."""
+        self._missing_open: dict[DiskId, Mapping[ChunkId, float]] = {}
+        """The open chunks that were missing in the last listing, each with the time since which it is."""
         self._awaiting_seal: dict[DiskId, Mapping[ChunkId, int]] = {}
         """The lengths that the last listing could not judge, because their chunks had no final length."""
         self._retained_strays: dict[DiskId, ChunkMap[None]] = {}
@@ -366,10 +366,9 @@ class DiskExaminer:
         for chunk, length in findings.to_seal:
             if not self._control_record.retains(disk, chunk):
                 seal_members(self._services, chunk, (disk,), self._owner.epoch, length)
-        previously_missing = self._missing_open.get(disk, frozenset())
-        self._missing_open[disk] = findings.missing_open
+        lost = self._select_lost(disk, findings.missing_open)
         recovered = (chunk for chunk in findings.recovered if chunk.epoch == self._owner.epoch)
-        for chunk in (*findings.broken, *recovered, *(findings.missing_open & previously_missing)):
+        for chunk in (*findings.broken, *recovered, *lost):
             self._repairs.broken.add(chunk)
             self._leave_journal(chunk)
             self.examine_again(disk)
@@ -382,6 +381,21 @@ class DiskExaminer:
                 "disk_examined volume=%d disk=%d faults=%d strays=%d",
                 self._volume, disk, findings.n_faults, len(findings.unexpected),
             )  # fmt: skip
+
+    def _select_lost(self, disk: DiskId, missing: frozenset[ChunkId]) -> list[ChunkId]:
+        """Return the open chunks that are missing again, unless their first append may be in transit."""
+        now, since = self._services.clock.now(), self._missing_open.get(disk, {})
+        self._missing_open[disk] = {chunk: since.get(chunk, now) for chunk in missing}
+        return [
+            chunk
+            for chunk in missing.intersection(since)
+            if (entry := self._table.find(chunk)) is not None
+            and (
+                entry.committed
+                or chunk.epoch != self._owner.epoch
+                or now - since[chunk] >= UNREFERENCED_SECONDS_MAX
+            )
+        ]
 
     def _deletable_predicate(self, disk: DiskId) -> Callable[[ChunkId], bool]:
         """Return a predicate that tests whether an unexpected fragment on the disk can be deleted."""

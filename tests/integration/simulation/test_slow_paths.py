@@ -142,3 +142,12 @@ def test_slow_client_that_cannot_reach_one_member(size, n_tasks, n_rounds):
         await slow.check_value("a", DATA[:size])
 
     run(script)
+
+
+def test_first_append_is_in_transit_while_a_new_owner_lists_the_disks():
+    async def script(slow):
+        slow.limit(client_mbit=10)
+        await slow.bucket.put("a", DATA[: 4 * MiB])
+        assert slow.world.links.sent_bytes[CLIENT] < LARGE_COST_MAX * 3 * 4 * MiB
+
+    run(script)

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from blockstore.codec.files.control_record import DiskRecord
-from blockstore.codec.messages import FragmentList, ListFragments, Placement
+from blockstore.codec.messages import Extent, FragmentList, ListFragments, Placement
 from blockstore.errors import Unavailable
 from blockstore.ids import ChunkId, DiskId, MiB, NodeId, SessionId, VolumeId
 from blockstore.runtime.interfaces import Payload, RpcResponse
-from blockstore.volume.chunks.repair import RepairPlanner
+from blockstore.volume.chunks.repair import UNREFERENCED_SECONDS_MAX, RepairPlanner
 from blockstore.volume.chunks.table import DATA, OPEN, ChunkEntry, ChunkTable
 from blockstore.volume.maintenance import disk_inventory
 from blockstore.volume.maintenance.disk_inventory import DiskExaminer
@@ -29,6 +29,7 @@ class ExaminerHarness:
     def __init__(self, *, n_disks: int = 1, chunk_length: int = MiB) -> None:
         self.failing = set[DiskId]()
         self.discoveries = {}
+        self.now = 0.0
         self.listed = list[DiskId]()
         self.table = ChunkTable()
         self.table.open_chunk(CHUNK, ChunkEntry(PLACEMENT, MiB, DATA, SessionId(1), chunk_length))
@@ -36,7 +37,7 @@ class ExaminerHarness:
         views = SimpleNamespace(disks=lambda: disks, node=lambda _: SimpleNamespace(incarnation=1))
         context: Any = SimpleNamespace(
             services=SimpleNamespace(
-                clock=SimpleNamespace(now=lambda: 0.0),
+                clock=SimpleNamespace(now=lambda: self.now),
                 control=SimpleNamespace(
                     views=views,
                     is_live=lambda _: True,
@@ -80,10 +81,16 @@ async def test_unverified_disk_is_retried_in_every_second_turn() -> None:
     assert harness.listed == [MEMBER, MEMBER, 2, MEMBER]
 
 
-async def test_open_chunk_needs_a_seal_when_a_member_lacks_it_twice() -> None:
+@pytest.mark.parametrize("is_committed", [True, False])
+async def test_open_chunk_needs_a_seal_when_a_member_lacks_it_twice(is_committed: bool) -> None:
     harness = ExaminerHarness(chunk_length=OPEN)
-    await harness.examiner.examine_due()
+    for _ in range(3):
+        await harness.examiner.examine_due()
     assert not harness.repairs.broken, "the client's first append may still be in flight"
+    if is_committed:
+        harness.table.add_live([Extent(CHUNK, 0, 10, 10, 0)])
+    else:
+        harness.now = UNREFERENCED_SECONDS_MAX
     await harness.examiner.examine_due()
     assert harness.repairs.broken == {CHUNK}
 
