@@ -144,7 +144,9 @@ def test_slow_client_that_cannot_reach_one_member(size, n_tasks, n_rounds):
     run(script)
 
 
-def test_first_append_is_in_transit_while_a_new_owner_lists_the_disks():
+def test_first_append_is_in_transit_while_the_owner_lists_the_disks(monkeypatch):
+    monkeypatch.setattr("blockstore.volume.maintenance.disk_inventory.EXAMINE_SECONDS", 1.0)
+
     async def script(slow):
         slow.limit(client_mbit=10)
         await slow.bucket.put("a", DATA[: 4 * MiB])
