@@ -91,7 +91,7 @@ class RunStore:
 
     def merged(self, inputs: Sequence[SortedRun], *, with_oldest: bool) -> list[RunEntry]:
         """Merge the runs, given newest first, block by block and return the resulting entries."""
-        merge = RunMerge(len(inputs), with_oldest=with_oldest)
+        merge = RunMerge(len(inputs), lambda key: not with_oldest)
         next_blocks = [0] * len(inputs)
         entries: list[RunEntry] = []
         while not merge.is_done:

@@ -9,6 +9,7 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from contextlib import contextmanager
+from functools import partial
 
 import trio
 
@@ -36,6 +37,7 @@ from blockstore.volume.journal.owner_context import OwnerContext
 from blockstore.volume.journal.state import VolumeState
 from blockstore.volume.lsm.compaction import RUNS_MAX, SMALL_KEYS, RunMerge, n_to_merge, n_to_merge_within
 from blockstore.volume.lsm.run_builder import RunBuilder
+from blockstore.volume.lsm.run_reads import may_have_key
 from blockstore.volume.lsm.sorted_run import BlockRange, SortedRun
 
 log = logging.getLogger("blockstore.volume")
@@ -270,21 +272,24 @@ class Checkpointer:
         runs = self._core.runs
         return 0, sum(run.n_keys for run in runs[len(runs) - n_to_merge(runs, is_idle=True) :])
 
-    async def merge(self, policy: Policy, *, is_idle: bool, bytes_max: int | None = None) -> bool:
+    async def merge(
+        self, policy: Policy, *, is_idle: bool, bytes_max: int | None = None, all_runs: bool = False
+    ) -> bool:
         """Merge the newest runs if a merge is due, and return True if one was performed.
 
-        The next checkpoint includes the result. All runs are merged if one is stored under a policy other
-        than `policy`. With `bytes_max`, the merge starts early and its input is limited to that size.
+        The next checkpoint includes the result. All runs are merged with `all_runs`, or if one is stored
+        under a policy other than `policy`. With `bytes_max`, the merge starts early and its input is limited
+        to that size.
         """
         core = self._core
         if core.merged is not None:
             return False
-        n = self.n_runs_to_merge(policy, is_idle=is_idle, bytes_max=bytes_max)
+        n = len(core.runs) if all_runs else self.n_runs_to_merge(policy, is_idle=is_idle, bytes_max=bytes_max)
         if not n:
             return False
         self._n_writing += 1
         try:
-            core.merged = await self._merge(self._state.map.runs[:n], with_oldest=n == len(core.runs))
+            core.merged = await self._merge(self._state.map.runs[:n], self._state.map.runs[n:])
         finally:
             self._n_writing -= 1
             self._merging = (0, 0)
@@ -313,7 +318,7 @@ class Checkpointer:
             return False
         return await self.merge(policy, is_idle=False)
 
-    async def _merge(self, inputs: tuple[SortedRun, ...], *, with_oldest: bool) -> MergedRun:
+    async def _merge(self, inputs: tuple[SortedRun, ...], older: tuple[SortedRun, ...]) -> MergedRun:
         """Merge the input runs into one new run at a throttled rate."""
         world, state = self._services, self._state
         started = world.clock.now()
@@ -324,7 +329,7 @@ class Checkpointer:
             builder.note_chunks(chunk for chunk in chunks if state.chunks.find_placement(chunk) is not None)
 
         await run_sliced(for_each_slice((chunk for run in inputs for chunk in run.chunks), note_existing))
-        merge = RunMerge(len(inputs), with_oldest=with_oldest)
+        merge = RunMerge(len(inputs), partial(may_have_key, older))
         sources = [_MergeInput(run) for run in inputs]
         output = ExtentWriter(self._merge_writer, state, world)
         n_read = 0

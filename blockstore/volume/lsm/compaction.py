@@ -6,7 +6,7 @@ tier, each tier has fewer than `RUNS_PER_SIZE` runs, and most merged data is rec
 compacted further, which benefits reads after a bulk load.
 
 A merge always takes the newest runs, so no other run overrides its result. Deleted keys are omitted only if
-the oldest run takes part. Nothing else is dropped: `VersionedMap.purge` removes unreachable versions as an
+no older run has them. Nothing else is dropped: `VersionedMap.purge` removes unreachable versions as an
 ordinary change, so that their bytes are freed exactly once.
 
 After a crash before the next checkpoint, the merged run is garbage and its inputs remain valid. After the
@@ -16,7 +16,7 @@ checkpoint, the inputs are garbage.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from operator import itemgetter
 
 from blockstore.codec.files.run_file import RunEntry, RunInfo
@@ -78,10 +78,11 @@ class RunMerge:
     `take` returns the entries merged so far.
     """
 
-    def __init__(self, n_sources: int, *, with_oldest: bool) -> None:
+    def __init__(self, n_sources: int, may_be_older: Callable[[bytes], bool]) -> None:
+        """Create the merge. `may_be_older` must hold for every key of the runs that precede the sources."""
         self._pending: list[list[RunEntry]] = [[] for _ in range(n_sources)]
         self._ended = [False] * n_sources
-        self._with_oldest = with_oldest
+        self._may_be_older = may_be_older
 
     def needs(self) -> int | None:
         """Return the index of a source that needs more entries, or None."""
@@ -119,6 +120,4 @@ class RunMerge:
                 merged[entry[0]] = entry
             self._pending[source] = pending[n:]
         entries = sorted(merged.values(), key=_key)
-        if self._with_oldest:
-            return [entry for entry in entries if entry[1] is not None]
-        return entries
+        return [entry for entry in entries if entry[1] is not None or self._may_be_older(entry[0])]

@@ -10,6 +10,7 @@ from heapq import heappop, heappush
 from typing import Final
 
 from blockstore.codec.files.run_file import RunEntry
+from blockstore.volume.lsm.bloom_filter import hash_key
 from blockstore.volume.lsm.sorted_run import KeyState, SortedRun
 
 ScanItem = tuple[bytes, KeyState | None]
@@ -69,3 +70,11 @@ def find_neighbors(runs: Sequence[SortedRun], keys: Sequence[bytes]) -> dict[byt
         blocks += ((run, body) for body in bodies)
     states = {entry[0]: entry[1:] for run, body in reversed(blocks) for entry in run.entries_in(body)}
     return {key: states.get(key) for key in keys}
+
+
+def may_have_key(runs: Sequence[SortedRun], key: bytes) -> bool:
+    """Return False if the filters prove that none of the runs has the key."""
+    if not runs:
+        return False
+    word, mask = hash_key(key)
+    return any(run.filter.may_have(word, mask) for run in runs)

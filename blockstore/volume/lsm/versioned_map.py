@@ -42,7 +42,13 @@ from blockstore.volume.lsm.block_cache import BlockCache
 from blockstore.volume.lsm.bloom_filter import hash_key
 from blockstore.volume.lsm.key_cache import KeyCache
 from blockstore.volume.lsm.memtable import GONE, Memtable
-from blockstore.volume.lsm.run_reads import NEIGHBOR_KEYS_MIN, ScanItem, find_neighbors, merge_sources
+from blockstore.volume.lsm.run_reads import (
+    NEIGHBOR_KEYS_MIN,
+    ScanItem,
+    find_neighbors,
+    may_have_key,
+    merge_sources,
+)
 from blockstore.volume.lsm.sorted_run import BlockRange, BlocksMissing, KeyState, SkipPredicate, SortedRun
 from blockstore.volume.lsm.usage import UsageCounter
 from blockstore.volume.memory.cache_pool import CachePool
@@ -74,6 +80,9 @@ CACHED_KEYS_MAX = 250_000
 REPORT_BYTES_MAX = 32 * KiB
 """The memtable's size is reported when it has grown by an eighth, or by this much."""
 
+DELETED_KEYS_PASSED_MIN = 20_000
+"""The fixed cost of a checkpoint and a merge, as a number of deleted keys that listings pass in that time."""
+
 EXTENTS_LISTED_MAX = 1_000
 """Limit for the extents of one value in a page, so that other entries still fit."""
 
@@ -103,6 +112,7 @@ class VersionedMap:
     def __init__(self, cached_keys_max: int = CACHED_KEYS_MAX, cache: BlockCache | None = None) -> None:
         self.cache = BlockCache() if cache is None else cache
         self.n_live = 0  # Keys in the current state, excluding hidden ones.
+        self.n_deleted_passed = 0  # Deleted keys that listings have passed since all runs were merged.
         self.usage = UsageCounter()
         self._recent = Memtable()
         self._frozen: Memtable | None = None  # The memtable that is being written as a run.
@@ -292,6 +302,8 @@ class VersionedMap:
                 n_examined += 1
                 if state is not None and state[0] is not None:
                     n_examined += (len(state[0]) + sum(map(len, state[1]))) // EXAMINED_BYTES
+                else:
+                    self.n_deleted_passed += 1
                 version = None if state is None else _visible(state, at)
                 if version is None or version.meta is None:
                     continue
@@ -388,7 +400,11 @@ class VersionedMap:
         for key, state in self._scan(start, self._runs):
             if not key.startswith(prefix):
                 return
-            yield key, None if state is None else _visible(state, at)
+            if state is None or state[0] is None:
+                self.n_deleted_passed += 1
+                yield key, None
+            else:
+                yield key, _visible(state, at)
 
     def versions_in_chunks(
         self, chunks: Collection[ChunkId], start: bytes, n_keys: int
@@ -554,8 +570,8 @@ class VersionedMap:
 
     def _set(self, key: bytes, state: KeyState) -> None:
         """Store a key's state in the memtable, or drop a purged key that no older source has."""
-        if state is GONE and not self._runs and self._frozen is None:
-            self._recent.drop(key)  # No other source can contain the key.
+        if state is GONE and not self._may_be_stored(key):
+            self._recent.drop(key)
             if (pin := self._pins.get(key)) is not None:
                 pin.state = GONE  # The pin is consulted as soon as runs exist.
         else:
@@ -563,7 +579,17 @@ class VersionedMap:
             if self._recent.size > self._report_bytes:
                 self._report_usage()
 
+    def _may_be_stored(self, key: bytes) -> bool:
+        """Return False if no source that is older than the memtable has the key."""
+        return (self._frozen is not None and key in self._frozen.states) or may_have_key(self._runs, key)
+
     # --- runs
+
+    @property
+    def needs_full_merge(self) -> bool:
+        """Whether listings have spent as much on deleted keys as a merge of all runs costs."""
+        n_beyond = self.n_deleted_passed - DELETED_KEYS_PASSED_MIN
+        return n_beyond > 0 and 0 < sum(run.info.n_keys for run in self._runs) < n_beyond
 
     @property
     def n_changed(self) -> int:

@@ -124,6 +124,7 @@ class VolumeMaintenance:
             or state.has_views
             or state.history_to_purge
             or self._has_purge_left
+            or self._is_full_merge_due()
             or self.segments.has_work
             or self._garbage.has_work(self._reachable_disks())
             or self._is_checkpoint_due(float("-inf"))
@@ -248,13 +249,27 @@ class VolumeMaintenance:
             is_still = self._idle_seconds() >= MERGE_IDLE_SECONDS
             bytes_max = FULL_MERGE_BYTES_MAX if self._journal.is_full else None
             try:
+                all_runs = self._is_full_merge_due()
+                if all_runs:
+                    self._journal.begin()
+                    await self._journal.has_begun.wait()
+                    await self.checkpoint()  # The memtable may hold the deleted keys.
                 async with self._services.memory.merge_slots:
                     await self._checkpointer.merge(
-                        self._policy.journal_policy(), is_idle=is_still, bytes_max=bytes_max
+                        self._policy.journal_policy(),
+                        is_idle=is_still,
+                        bytes_max=bytes_max,
+                        all_runs=all_runs,
                     )
+                if all_runs:
+                    await self.checkpoint()
+                    self._state.map.n_deleted_passed = 0
             except BlockStoreError as error:
                 log.warning("merge_failed volume=%d why=%s", self._record.volume, error)
                 await trio.sleep(CHECKPOINT_RETRY_SECONDS)
+
+    def _is_full_merge_due(self) -> bool:
+        return self._state.map.needs_full_merge and not (self._journal.is_full or self._services.is_read_only)
 
     async def checkpoint(self) -> None:
         """Write a checkpoint now and truncate the journal before it."""

@@ -11,6 +11,7 @@ import trio
 from blockstore import aio
 from blockstore.admin.stored_policy import pin_stored_domain
 from blockstore.ids import KiB
+from blockstore.volume.serving.service import VolumeService
 from tests.support.simulation import settings
 from tests.support.simulation.cluster import SimCluster
 from tests.support.simulation.monitor import ClusterMonitor
@@ -55,6 +56,12 @@ class SimScenario:
     async def has_all_values(self, bucket: aio.Bucket | None = None) -> bool:
         values = {name: await (bucket or self.bucket).get(name, timeout=20.0) for name in VALUES}
         return values == VALUES
+
+    def service(self, name: str) -> VolumeService:
+        """Return the owner that serves a volume."""
+        nodes = [sim_node.node for sim_node in self.cluster.nodes if sim_node.node is not None]
+        services = (node.host.find_service(volume) for node in nodes for volume in node.host.owned())
+        return next(service for service in services if service and service.record.name == name)
 
     def n_fragments(self, number: int) -> int:
         node = self.cluster.node(number).node

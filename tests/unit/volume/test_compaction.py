@@ -82,7 +82,7 @@ def test_growing_index_has_bounded_rewrites_and_run_count() -> None:
 
 def merged(sources: list[list[RunEntry]], n_at_once: list[int], *, with_oldest: bool) -> list[RunEntry]:
     """Merge sources ordered from newest to oldest, feeding each in batches of the given size."""
-    merge = RunMerge(len(sources), with_oldest=with_oldest)
+    merge = RunMerge(len(sources), lambda key: not with_oldest)
     left = [list(source) for source in sources]
     entries: list[RunEntry] = []
     while not merge.is_done:

@@ -567,3 +567,11 @@ def test_purge_reads_only_blocks_with_history_and_frees_once() -> None:
     again, _ = runs.asked(lambda: keys.with_history(b"", 100))
     assert set(again) <= set(names), "an older run says so still"
     assert runs.asked(lambda: keys.purge(again, [])) == [], "but bytes are freed only once"
+
+
+def test_deletion_hides_a_key_whose_run_is_being_written() -> None:
+    keys = VersionedMap()
+    keys.put(b"a", version(1), 0)
+    keys.freeze()
+    keys.put(b"a", tombstone(2), 0)
+    assert keys.find(b"a") is None

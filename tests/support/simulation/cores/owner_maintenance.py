@@ -27,6 +27,7 @@ from blockstore.volume.journal.checkpoint import (
 from blockstore.volume.journal.owner import OwnerCore
 from blockstore.volume.lsm.compaction import RunMerge, n_to_merge
 from blockstore.volume.lsm.run_builder import RunBuilder
+from blockstore.volume.lsm.run_reads import may_have_key
 from blockstore.volume.lsm.sorted_run import BlockRange, SortedRun
 from blockstore.volume.maintenance.packing import (
     ChunkSelection,
@@ -198,19 +199,19 @@ class SimMaintenance:
             self._n_writing += 1
             try:
                 inputs = self._state.map.runs[:n]
-                checkpoints.merged = await self._merge(inputs, with_oldest=n == len(checkpoints.runs))
+                checkpoints.merged = await self._merge(inputs, self._state.map.runs[n:])
             except BlockStoreError as error:
                 node.report("volume {}: merging failed ({})", self._state.volume, type(error).__name__)
             finally:
                 self._n_writing -= 1
 
-    async def _merge(self, inputs: tuple[SortedRun, ...], *, with_oldest: bool) -> MergedRun:
+    async def _merge(self, inputs: tuple[SortedRun, ...], older: tuple[SortedRun, ...]) -> MergedRun:
         state, settings = self._state, self._settings
         n_keys = sum(run.info.n_keys for run in inputs)
         builder = RunBuilder(state.volume, inputs[0].info.sequence, n_keys, settings.block_bytes)
         for run in inputs:
             builder.note_chunks(run.chunks)
-        merge, parts = RunMerge(len(inputs), with_oldest=with_oldest), list[bytes]()
+        merge, parts = RunMerge(len(inputs), lambda key: may_have_key(older, key)), list[bytes]()
         next_blocks = [0] * len(inputs)
         while not merge.is_done:
             while (source := merge.needs()) is not None:
