@@ -23,6 +23,7 @@ from blockstore.chunk.gathered import GatheredValue, ValueView
 from blockstore.chunk.lateness import MemberLateness
 from blockstore.chunk.node_table import NodeTable
 from blockstore.chunk.striping import data_shards, next_append, piece_bytes_max, unit_of
+from blockstore.chunk.watermark import ChunkWatermark
 from blockstore.chunk.writer import ChunkWriter
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.erasure import erasure_code
@@ -35,6 +36,7 @@ from blockstore.errors import (
     DiskFailed,
     FragmentFull,
     FragmentSealed,
+    PreconditionFailed,
     ProtocolViolation,
     StaleEpoch,
     Unavailable,
@@ -81,6 +83,9 @@ FAILURES_MAX = 8
 Transient disk and node errors are exempt and are retried until the deadline.
 """
 
+ABANDONED_SHARE = 8
+"""A failed upload ends the chunks that are filled to 1/ABANDONED_SHARE, so that its bytes can be released."""
+
 _WAIT_SECONDS = 0.002
 _CHECK_SECONDS = 0.05
 _PAUSE_SECONDS_MIN = 0.02
@@ -124,6 +129,23 @@ class _Piece:
         self.posted, self.parity = posted, parity
 
 
+class UploadScope:
+    """A context that keeps the extents which are written in it available for a commit."""
+
+    __slots__ = ("_writer",)
+
+    def __init__(self, writer: DataWriter) -> None:
+        self._writer = writer
+
+    def __enter__(self) -> None:
+        self._writer.watermark.begin_upload(self)
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if error is not None and not isinstance(error, PreconditionFailed):  # That commit claimed its bytes.
+            self._writer.close_used_chunks()
+        self._writer.watermark.end_upload(self)
+
+
 class DataWriter:
     """A writer of values to chunks. Concurrent tasks may use it, and their values share the open chunks."""
 
@@ -149,6 +171,7 @@ class DataWriter:
         self._spare_shards: list[bytearray] = []
         self._used_by_writes: dict[int, set[ChunkId]] = {}
         self._n_writes = 0
+        self.watermark = ChunkWatermark()
 
     @property
     def chunks_in_use(self) -> frozenset[ChunkId]:
@@ -229,6 +252,14 @@ class DataWriter:
             if chunk.core.chunk in chunks:
                 self._close(chunk)
 
+    def close_used_chunks(self) -> None:
+        """Stop appending to the chunks that may hold many abandoned bytes."""
+        cores = (chunk.core for chunk in self._open)
+        self.abandon_chunks(
+            {core.chunk for core in cores if core.reserved * ABANDONED_SHARE >= core.capacity}
+        )
+        self._advance_watermark()
+
     def finish(self) -> tuple[tuple[ChunkId, int], ...]:
         """Close all open chunks and return their final lengths for `Grant.finished`."""
         for chunk in list(self._open):
@@ -287,13 +318,20 @@ class DataWriter:
         core = ChunkWriter(granted.chunk, granted.epoch, placement, capacity, granted.token)
         chunk = _Chunk(core, is_provisional=bool(avoided) and not all(placement.disks))
         self._open.append(chunk)
+        self.watermark.on_granted(granted.chunk)
+        self._advance_watermark()
         return chunk
+
+    def _advance_watermark(self) -> None:
+        if not self._granting:
+            self.watermark.advance([chunk.core.chunk for chunk in self._open])
 
     def _close(self, chunk: _Chunk) -> None:
         """Remove the chunk from the open chunks and prepare its report to the owner."""
         if not chunk.is_closed:
             chunk.is_closed = True
             self._open.remove(chunk)
+            self._advance_watermark()
         self._report(chunk)
 
     def _report(self, chunk: _Chunk) -> None:

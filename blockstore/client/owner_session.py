@@ -20,6 +20,7 @@ from collections.abc import Coroutine, Sequence
 from typing import Any, TypeVar
 
 from blockstore import config
+from blockstore.chunk.watermark import ChunkWatermark
 from blockstore.client.acting_key import ACTING_KEY
 from blockstore.client.cluster import (
     HEDGE_SECONDS,
@@ -113,6 +114,7 @@ class OwnerSession:
         self._session = SessionId(cluster.rng.getrandbits(63))
         self._next_number = 1
         self._pending: dict[int, None] = {}  # In ascending order of request number.
+        self._watermark = ChunkWatermark()
         self._epoch = 0
         self._owner: Address | None = None
         self._refreshing = False
@@ -382,6 +384,7 @@ class OwnerSession:
             next(iter(self._pending)),
             op,
             ACTING_KEY.get(),
+            self._watermark.oldest,
         )
 
     # --- Owner discovery

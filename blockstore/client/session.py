@@ -16,6 +16,7 @@ from blockstore import config
 from blockstore.bounded_cache import BoundedDict
 from blockstore.chunk.client import DataWriter, ValueRange
 from blockstore.chunk.gathered import ValueView
+from blockstore.chunk.writer_driver import UploadScope
 from blockstore.client.cluster import (
     ClusterSession,
     may_retry,
@@ -150,6 +151,7 @@ class VolumeSession(CombiningSession):
         self._writer = DataWriter(
             cluster.caller, cluster.nodes, self._grant, cluster.rng, keepalive=self._try_keepalive
         )
+        self._watermark = self._writer.watermark
         self.streams = StreamSessions(self._new_sibling, cluster.caller.now)
         """Sessions for large values whose senders may stop halfway."""
         self.segments = SegmentReader(self)
@@ -188,18 +190,23 @@ class VolumeSession(CombiningSession):
             payload: Sequence[Buffer] = ()
             value = self.new_collector(timeout)
             try:
-                if size <= inline_max:
-                    crc = crc32c(first)
-                    payload = (first,) if size else ()
-                else:
-                    size, crc = await self._write_pieces(key, first, source, value, timeout)
-                if not await source.confirm(size, crc):
-                    await self._caller.sleep(backoff.next())
-                    continue
-                if value.is_segmented:
-                    return (await value.commit(KeyWrite(key, meta, size, crc, expected))).sequence, size, crc
-                op = Put(key, meta, size, crc, tuple(value.extents), expected)
-                return (await self.request(op, timeout, payload)).sequence, size, crc
+                with self.upload():
+                    if size <= inline_max:
+                        crc = crc32c(first)
+                        payload = (first,) if size else ()
+                    else:
+                        size, crc = await self._write_pieces(key, first, source, value, timeout)
+                    if not await source.confirm(size, crc):
+                        await self._caller.sleep(backoff.next())
+                        continue
+                    if value.is_segmented:
+                        return (
+                            (await value.commit(KeyWrite(key, meta, size, crc, expected))).sequence,
+                            size,
+                            crc,
+                        )
+                    op = Put(key, meta, size, crc, tuple(value.extents), expected)
+                    return (await self.request(op, timeout, payload)).sequence, size, crc
             except StaleEpoch as error:
                 rejections.add(value.extents, error)
                 if not await source.rewind():
@@ -221,6 +228,10 @@ class VolumeSession(CombiningSession):
         while (left := seconds - self.seconds_since_write_progress) > 0:
             await self._caller.sleep(max(left, config.STALL_CHECK_SECONDS))
 
+    def upload(self) -> UploadScope:
+        """Return the context that must enclose `write_extents` and the commit of its result."""
+        return UploadScope(self._writer)
+
     def new_collector(self, timeout: TimeLimit) -> ExtentCollector:
         """Return a collector for the extents of a value that this session writes."""
         return ExtentCollector(self, self._session, timeout)
@@ -228,7 +239,7 @@ class VolumeSession(CombiningSession):
     async def write_extents(
         self, data: ValueView, piece_bytes: int | None, timeout: TimeLimit
     ) -> tuple[Extent, ...]:
-        """Write `data` into granted chunks and return its extents, to be committed through this session.
+        """Write `data` into granted chunks and return its extents, to be committed in the same `upload`.
 
         No extent crosses a multiple of `piece_bytes`.
         """

@@ -1,9 +1,10 @@
 """Dedicated sessions for large uploads that the sender may abandon.
 
-An owner frees a chunk once all its bytes have been committed, or once its session has been idle for
-`SESSION_IDLE_SECONDS`. A server's main session is never idle, so the bytes of its interrupted puts would
-leak. Such values are therefore written in dedicated sessions. After a put fails, later puts get a new
-session, and the old one becomes idle when its last put ends.
+A session's watermark (`chunk/watermark.py`) cannot pass an upload that waits for its sender, and owners
+before release 0.5.0 ignore it. They free abandoned bytes only when the session has been idle for
+`SESSION_IDLE_SECONDS`, which a server's main session never is. Such values are therefore written in dedicated
+sessions. After a put fails, later puts get a new session, and the old one becomes idle when its last put
+ends.
 
 A session that has been idle for `KEEPALIVE_SECONDS` is not reused, because the owner might close its chunks
 before the next put commits.

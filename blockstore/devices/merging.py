@@ -64,7 +64,8 @@ class SpanMerger(DeviceWriter):
         if failure is not None:
             raise failure
         assert view is not None
-        return await self._store_base(span, view, data)
+        with self._session.upload():
+            return await self._store_base(span, view, data)
 
     async def _store_base(self, span: int, view: SpanView, data: bytes) -> MergeOutcome:
         """Upload the content of `view`, and make it the span's base if the span still has these keys."""

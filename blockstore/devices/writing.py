@@ -307,25 +307,28 @@ class DeviceWriter:
         session, writer = self._session, self._writer
         block_keys = await self._block_keys(spans)
         refusals = RewriteBudget(session, self._timeout)
-        while True:
-            written = await session.write_extents(GatheredValue(values), block.SPAN_BYTES, self._timeout)
-            extents = list(written)
-            try:
-                changes: list[KeyWrite] = []
-                for span, value, keys in zip(spans, values, block_keys, strict=True):
-                    if len(changes) + 1 + len(keys) > CHANGES_PER_BATCH:
-                        await self._commit(changes)
-                        changes = []
-                    span_extents = _take_bytes(extents, block.SPAN_BYTES)
-                    crc = span_extents[0].crc if len(span_extents) == 1 else crc32c(value)
-                    key = block.span_key(span)
-                    changes.append(KeyWrite(key, writer.new_meta(), block.SPAN_BYTES, crc, ANY, span_extents))
-                    changes += [_delete(key) for key in keys]
-                await self._commit(changes)
-                return
-            except StaleEpoch as error:
-                refusals.add(written, error)
-                block_keys = await self._block_keys(spans)
+        with session.upload():
+            while True:
+                written = await session.write_extents(GatheredValue(values), block.SPAN_BYTES, self._timeout)
+                extents = list(written)
+                try:
+                    changes: list[KeyWrite] = []
+                    for span, value, keys in zip(spans, values, block_keys, strict=True):
+                        if len(changes) + 1 + len(keys) > CHANGES_PER_BATCH:
+                            await self._commit(changes)
+                            changes = []
+                        span_extents = _take_bytes(extents, block.SPAN_BYTES)
+                        crc = span_extents[0].crc if len(span_extents) == 1 else crc32c(value)
+                        key = block.span_key(span)
+                        changes.append(
+                            KeyWrite(key, writer.new_meta(), block.SPAN_BYTES, crc, ANY, span_extents)
+                        )
+                        changes += [_delete(key) for key in keys]
+                    await self._commit(changes)
+                    return
+                except StaleEpoch as error:
+                    refusals.add(written, error)
+                    block_keys = await self._block_keys(spans)
 
     async def _block_keys(self, spans: Sequence[int]) -> list[list[bytes]]:
         """Return the existing block keys of each span."""

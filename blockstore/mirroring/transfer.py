@@ -250,7 +250,7 @@ class Transfer:
 
     async def _write_streamed(self, step: Step) -> None:
         """Copy a large value in an upload session, so that the bytes of an interrupted copy are freed."""
-        with self._mirror.streams.use() as session:
+        with self._mirror.streams.use() as session, session.upload():
             keepalive = OwnedNursery()
             await keepalive.open()
             try:

@@ -107,7 +107,7 @@ async def put_pieces(
         return await (
             commit_inline(expected) if isinstance(expected, int) else expected.commit(commit_inline)
         )
-    with session.streams.use() as stream_session:
+    with session.streams.use() as stream_session, stream_session.upload():
         collector = stream_session.new_collector(timeout)
 
         async def commit(version: int) -> Entry:

@@ -48,26 +48,35 @@ async def commit(session: VolumeSession, change: TreeTransaction, timeout: TimeL
         elif value:
             payload.append(value)
             free_bytes -= len(value)
-    while True:
-        written = await _write_large(session, list(large.values()), timeout)
-        unused_extents, mutations = iter(written), list[KeyMutation]()
-        for key, mutation in change.mutations.items():
-            value = change.values.get(key, b"")
-            if not value:
-                mutations.append(mutation)
-                continue
-            extents = _take_extents(unused_extents, len(value)) if key in large else ()
-            crc = extents[0].crc if len(extents) == 1 else crc32c(value)
-            mutations.append(
-                KeyMutation(
-                    key, mutation.meta, len(value), crc, mutation.expected, extents, b"", 0, mutation.numbers
+    with session.upload():
+        while True:
+            written = await _write_large(session, list(large.values()), timeout)
+            unused_extents, mutations = iter(written), list[KeyMutation]()
+            for key, mutation in change.mutations.items():
+                value = change.values.get(key, b"")
+                if not value:
+                    mutations.append(mutation)
+                    continue
+                extents = _take_extents(unused_extents, len(value)) if key in large else ()
+                crc = extents[0].crc if len(extents) == 1 else crc32c(value)
+                mutations.append(
+                    KeyMutation(
+                        key,
+                        mutation.meta,
+                        len(value),
+                        crc,
+                        mutation.expected,
+                        extents,
+                        b"",
+                        0,
+                        mutation.numbers,
+                    )
                 )
-            )
-        message = ChangeKeys(tuple(mutations), tuple(change.conditions.items()), tuple(change.bounds))
-        try:
-            return (await session.request(message, timeout, payload)).sequence
-        except StaleEpoch as error:
-            refusals.add(written, error)
+            message = ChangeKeys(tuple(mutations), tuple(change.conditions.items()), tuple(change.bounds))
+            try:
+                return (await session.request(message, timeout, payload)).sequence
+            except StaleEpoch as error:
+                refusals.add(written, error)
 
 
 async def _write_large(session: VolumeSession, values: Sequence[bytes], timeout: TimeLimit) -> list[Extent]:

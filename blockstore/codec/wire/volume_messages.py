@@ -64,6 +64,8 @@ class VolumeCall(WireStruct, frozen=True, tag=30):
     settled: int
     op: VolumeOp
     access_key: str = ""  # The key for which a gateway acts. Only the audit trail uses it, from level 5 on.
+    oldest_chunk: ChunkId | None = None
+    """The session will commit no reference to a lower chunk. Older releases ignore and omit it."""
 
 
 class FragmentReport(WireStruct, frozen=True):

@@ -36,7 +36,18 @@ from blockstore.volume.chunks.indexes import GRADUAL_FREE_CHUNKS, ChunkGroup, Fo
 from blockstore.volume.chunks.space import Selector, SpaceIndex, packing_selector
 from blockstore.volume.chunks.table_snapshot import TableSnapshot
 
-__all__ = ["DATA", "EVERY_CHUNK", "JOURNAL", "OPEN", "PACKED", "RUN", "ChunkEntry", "ChunkTable", "with_disk"]
+__all__ = [
+    "DATA",
+    "EVERY_CHUNK",
+    "JOURNAL",
+    "OPEN",
+    "PACKED",
+    "RUN",
+    "ChunkEntry",
+    "ChunkTable",
+    "IsSettled",
+    "with_disk",
+]
 
 CANDIDATES_MAX = 2_000
 """Limit for the chunks that one query for reclaimable space returns. A later query finds the others."""
@@ -44,6 +55,9 @@ DROPPED_CHUNKS_MAX = 100_000
 """Limit for dropped chunks that await deletion (6 TiB). The fragments of any excess stay on their disks."""
 EVERY_CHUNK = 1 << 64
 """Value of `ChunkTable.retained_through` while a clone is being created. It also covers future chunks."""
+
+IsSettled = Callable[[ChunkId, SessionId], bool]
+"""Returns True if the session that was granted the chunk will commit no further reference to it."""
 
 
 class ChunkTable:
@@ -308,20 +322,20 @@ class ChunkTable:
         return sum(entry.session == session for entry in self._open.values())
 
     def dead_chunks(
-        self, needed: frozenset[ChunkId], is_gone: Callable[[SessionId], bool] = lambda _: False
+        self, needed: frozenset[ChunkId], is_settled: IsSettled = lambda *_: False
     ) -> list[tuple[ChunkId, ChunkEntry]]:
         """Return the sealed, unreferenced chunks that are not in `needed`.
 
         `needed` covers the journal, the checkpoint and requests in flight. A large value is committed long
         after its first chunks fill up, so a client's chunk is dead only if puts have claimed every byte or
-        `is_gone` holds for its session.
+        `is_settled` holds for it.
         """
-        return self._reclaimable(lambda summary, _: summary.dead, needed, is_gone)
+        return self._reclaimable(lambda summary, _: summary.dead, needed, is_settled)
 
     def chunks_to_pack(
         self,
         needed: frozenset[ChunkId],
-        is_gone: Callable[[SessionId], bool],
+        is_settled: IsSettled,
         policy: Policy,
         *,
         journals_too: bool,
@@ -331,27 +345,27 @@ class ChunkTable:
         These are mostly dead chunks, chunks of another policy and, with `journals_too`, retired journal
         chunks.
         """
-        candidates = self._reclaimable(packing_selector(policy, journals_too=journals_too), needed, is_gone)
+        candidates = self._reclaimable(
+            packing_selector(policy, journals_too=journals_too), needed, is_settled
+        )
         return sorted(candidates, key=lambda item: (item[1].live_bytes / item[1].stored_bytes, item[0]))
 
-    def tiny(
-        self, needed: frozenset[ChunkId], is_gone: Callable[[SessionId], bool]
-    ) -> list[tuple[ChunkId, ChunkEntry]]:
+    def tiny(self, needed: frozenset[ChunkId], is_settled: IsSettled) -> list[tuple[ChunkId, ChunkEntry]]:
         """Return the sealed chunks that are nearly empty but still hold live data.
 
         Each costs a file on every disk of its group and an entry in every checkpoint.
         """
-        return self._reclaimable(lambda summary, _: summary.tiny, needed, is_gone)
+        return self._reclaimable(lambda summary, _: summary.tiny, needed, is_settled)
 
     def _reclaimable(
-        self, select: Selector, needed: frozenset[ChunkId], is_gone: Callable[[SessionId], bool]
+        self, select: Selector, needed: frozenset[ChunkId], is_settled: IsSettled
     ) -> list[tuple[ChunkId, ChunkEntry]]:
         """Return up to `CANDIDATES_MAX` selected chunks that are not needed and can gain no reference."""
         settled = (
             (chunk, entry)
             for chunk, entry in self._space.candidates(select, self.retained_through)
             if chunk not in needed
-            and (entry.purpose != DATA or entry.is_fully_claimed or is_gone(entry.session))
+            and (entry.purpose != DATA or entry.is_fully_claimed or is_settled(chunk, entry.session))
         )
         return list(islice(settled, CANDIDATES_MAX))
 

@@ -41,7 +41,7 @@ from blockstore.errors import BlockStoreError, Busy, InvalidRequest
 from blockstore.ids import ChunkId, DiskId, RequestId, SessionId
 from blockstore.placement.policy import Policy
 from blockstore.volume.chunks.allocator import ChunkAllocator
-from blockstore.volume.chunks.table import DATA, RUN, ChunkEntry
+from blockstore.volume.chunks.table import DATA, RUN, ChunkEntry, IsSettled
 from blockstore.volume.journal.marks import NO_PROMISE
 from blockstore.volume.journal.state import VolumeState, changes_versioning, keys_of
 from blockstore.volume.journal.writer import CommittedBatch, Journal
@@ -91,6 +91,8 @@ class OwnerCore:
         self._since: float | None = None  # Time of this owner's first check for idle sessions.
         self._refused: dict[SessionId, float] = {}
         """When each session was first denied a chunk for lack of space. A later grant removes the entry."""
+        self.watermarks: dict[SessionId, ChunkId] = {}
+        """The oldest chunk that each active session may still refer to, if it has reported one."""
         self.is_alone = False
         """Whether all clients are gone and none will return."""
         self._sealing: set[ChunkId] = set()  # Chunks whose seal record is in flight.
@@ -331,10 +333,10 @@ class OwnerCore:
     # --- cleanup
 
     def end_idle_grants(self, now: float) -> None:
-        """End the open data chunks of expired sessions, and forget idle sessions."""
-        is_gone = self._expiry_predicate(now)
+        """End the open data chunks that their sessions have given up, and forget idle sessions."""
+        is_settled = self.settled_predicate(now)
         for chunk, entry in self.state.chunks.open_chunks(DATA):
-            if is_gone(entry.session):
+            if is_settled(chunk, entry.session):
                 # No put of the data after the last reference was acknowledged.
                 self._end(chunk, entry.committed)
         self._last_seen = {
@@ -344,6 +346,9 @@ class OwnerCore:
         }
         self._refused = {
             session: timestamp for session, timestamp in self._refused.items() if session in self._last_seen
+        }
+        self.watermarks = {
+            session: chunk for session, chunk in self.watermarks.items() if session in self._last_seen
         }
 
     def end_abandoned(self, now: float) -> bool:
@@ -361,6 +366,11 @@ class OwnerCore:
     def is_expired(self, session: SessionId, now: float) -> bool:
         """Return True if the session has lost its grants."""
         return self._expiry_predicate(now)(session)
+
+    def settled_predicate(self, now: float) -> IsSettled:
+        """Return a predicate that tests whether a session will commit no further reference to its chunk."""
+        is_gone, watermarks = self._expiry_predicate(now), self.watermarks
+        return lambda chunk, session: chunk < watermarks.get(session, chunk) or is_gone(session)
 
     def _expiry_predicate(self, now: float) -> Callable[[SessionId], bool]:
         """Return a predicate that tests whether a session has lost its grants.
@@ -412,7 +422,7 @@ class OwnerCore:
     def dead_chunks(self, needed: frozenset[ChunkId], now: float) -> list[tuple[ChunkId, ChunkEntry]]:
         """Return `ChunkTable.dead_chunks`, excluding chunks that records in flight refer to."""
         return self.state.chunks.dead_chunks(
-            needed | self.journal.referenced_chunks(), self._expiry_predicate(now)
+            needed | self.journal.referenced_chunks(), self.settled_predicate(now)
         )
 
     def chunks_to_pack(
@@ -421,12 +431,12 @@ class OwnerCore:
         """Return `ChunkTable.chunks_to_pack`, excluding chunks that records in flight refer to."""
         needed |= self.journal.referenced_chunks()
         return self.state.chunks.chunks_to_pack(
-            needed, self._expiry_predicate(now), policy, journals_too=journals_too
+            needed, self.settled_predicate(now), policy, journals_too=journals_too
         )
 
     def tiny_chunks(self, needed: frozenset[ChunkId], now: float) -> list[tuple[ChunkId, ChunkEntry]]:
         """Return `ChunkTable.tiny`, excluding chunks that records in flight refer to."""
-        return self.state.chunks.tiny(needed | self.journal.referenced_chunks(), self._expiry_predicate(now))
+        return self.state.chunks.tiny(needed | self.journal.referenced_chunks(), self.settled_predicate(now))
 
     def _on_dropped(self, chunk: ChunkId) -> OnResult:
         """Return a callback that clears the chunk's pending drop."""

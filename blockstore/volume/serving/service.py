@@ -478,6 +478,8 @@ class VolumeService:
             self._read(call, op, {})
             return
         self._authorizer.check(call.peer, message, self.state.snapshots, self._services.clock.now())
+        if message.oldest_chunk:
+            self.core.watermarks[message.request.session] = message.oldest_chunk
         if isinstance(op, ChangeSetting) and op.name == VERSIONING_SETTING:
             self._change_versioning(call, message, op)
         elif isinstance(op, Write):

@@ -228,7 +228,7 @@ class ModelVolume:
         return self.checkpoints.needed_chunks() | journal | {self.journal}
 
     def drop(self) -> None:
-        for chunk, entry in self.state.chunks.dead_chunks(self.needed(), lambda _: True):
+        for chunk, entry in self.state.chunks.dead_chunks(self.needed(), lambda *_: True):
             assert chunk.volume == self.id
             if entry.purpose == RUN and self.checkpoints.merged is not None:
                 continue  # a run that the next checkpoint names

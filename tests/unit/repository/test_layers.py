@@ -75,7 +75,7 @@ PURE_MODULES = {
     "api": "shared_takeover",
     "backup": "histories key_slots",
     "backup/archive": "names",
-    "chunk": "gathered hedging lateness node_table reader sealing stragglers striping writer",
+    "chunk": "gathered hedging lateness node_table reader sealing stragglers striping watermark writer",
     "client": "config_parser failover_polling",
     "client/reads": "batch_read location_cache",
     "codec": "*",

@@ -73,9 +73,11 @@ def test_chunk_classification_matches_model(journals_too: bool) -> None:
             to_empty.add(chunk)
     assert all((dead, to_empty, tiny))
     gone = GONE.__eq__
-    assert {chunk for chunk, _ in table.dead_chunks(needed, gone)} == dead
-    assert {chunk for chunk, _ in table.tiny(needed, gone)} == tiny
-    candidates = table.chunks_to_pack(needed, gone, POLICY, journals_too=journals_too)
+    assert {chunk for chunk, _ in table.dead_chunks(needed, lambda _, session: gone(session))} == dead
+    assert {chunk for chunk, _ in table.tiny(needed, lambda _, session: gone(session))} == tiny
+    candidates = table.chunks_to_pack(
+        needed, lambda _, session: gone(session), POLICY, journals_too=journals_too
+    )
     assert {chunk for chunk, _ in candidates} == to_empty
     shares = [entry.live_bytes / entry.stored_bytes for _, entry in candidates]
     assert shares == sorted(shares), "those first that give back most"

@@ -39,7 +39,7 @@ def table(purpose: str = DATA, placement: Placement = PLACEMENT) -> ChunkTable:
 
 
 def dead(chunks: ChunkTable, *, gone: bool = False) -> list[ChunkId]:
-    return [chunk for chunk, _ in chunks.dead_chunks(NOTHING, lambda _: gone)]
+    return [chunk for chunk, _ in chunks.dead_chunks(NOTHING, lambda *_: gone)]
 
 
 def test_extent_must_fit_capacity_and_sealed_length() -> None:
@@ -206,7 +206,7 @@ def test_anchored_chunks_are_neither_dropped_nor_evacuated() -> None:
     def emptied() -> list[ChunkId]:
         return [
             chunk
-            for chunk, _ in chunks.chunks_to_pack(NOTHING, lambda _: True, Policy(1, 1), journals_too=True)
+            for chunk, _ in chunks.chunks_to_pack(NOTHING, lambda *_: True, Policy(1, 1), journals_too=True)
         ]
 
     of_1, of_2 = ChunkId(VolumeId(1), 1, 0), ChunkId(VolumeId(1), 2, 0)
@@ -249,7 +249,7 @@ def test_chunk_of_previous_policy_is_evacuated(purpose: str, is_moved: bool) -> 
 
     def moved_under(policy: Policy) -> list[ChunkId]:
         return [
-            chunk for chunk, _ in chunks.chunks_to_pack(NOTHING, lambda _: True, policy, journals_too=False)
+            chunk for chunk, _ in chunks.chunks_to_pack(NOTHING, lambda *_: True, policy, journals_too=False)
         ]
 
     assert moved_under(Policy(1, 1)) == []

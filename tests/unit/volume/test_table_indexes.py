@@ -145,11 +145,11 @@ def check_candidates(table: ChunkTable) -> None:
     assert dict(table.dead_chunks(nothing)).keys() == {
         chunk for chunk, entry in settled.items() if entry.live_bytes <= 0
     }
-    assert dict(table.tiny(nothing, lambda _: False)).keys() == {
+    assert dict(table.tiny(nothing, lambda *_: False)).keys() == {
         chunk for chunk, entry in movable.items() if entry.length * TINY_SHARE < CAPACITY
     }
     if all(entry.length for entry in movable.values()):  # Real chunks have no live bytes beyond their end.
-        assert dict(table.chunks_to_pack(nothing, lambda _: False, POLICY, journals_too=False)).keys() == {
+        assert dict(table.chunks_to_pack(nothing, lambda *_: False, POLICY, journals_too=False)).keys() == {
             chunk
             for chunk, entry in movable.items()
             if 2 * entry.live_bytes < entry.stored_bytes or not entry.matches_policy(POLICY)
