@@ -7,20 +7,27 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from blockstore.codec.messages import Placement
 from blockstore.errors import QuorumLost
 from blockstore.ids import ChunkId, DiskId, VolumeId
 from blockstore.placement.policy import Policy
-from blockstore.volume.chunks.disk_selection import choose_placement
+from blockstore.volume.chunks.disk_selection import choose_placement, find_strides
 
 AVOID_SECONDS = 5.0
 """How long a disk is avoided after a failed write, provided that there are enough other disks."""
 
 
 class ChunkAllocator:
-    def __init__(self, volume: VolumeId, epoch: int, rng: random.Random) -> None:
+    def __init__(
+        self,
+        volume: VolumeId,
+        epoch: int,
+        rng: random.Random,
+        find_free_bytes: Callable[[], Mapping[DiskId, int]] = dict,
+    ) -> None:
+        self._find_free_bytes = find_free_bytes
         self._volume = volume
         self._epoch = epoch
         self._rng = rng
@@ -56,7 +63,9 @@ class ChunkAllocator:
         because one client's report must not keep other clients from healthy disks.
         """
         healthy = frozenset(live).difference(avoid, self.avoided(now))
+        members = frozenset[DiskId]().union(*groups)
+        strides = find_strides({disk: n for disk, n in self._find_free_bytes().items() if disk in members})
         try:
-            return choose_placement(policy, groups, healthy, preferred, self._used, self._rng)
+            return choose_placement(policy, groups, healthy, preferred, self._used, self._rng, strides)
         except QuorumLost:
-            return choose_placement(policy, groups, live, preferred, self._used, self._rng)
+            return choose_placement(policy, groups, live, preferred, self._used, self._rng, strides)

@@ -101,6 +101,15 @@ class OwnerServices:
             if disk.disk in writable and disk.disk_class == disk_class
         )
 
+    def reported_free_bytes(self) -> dict[DiskId, int]:
+        """Return the free space of the disks of live nodes, as they last reported it."""
+        used, disks = self.control.used_bytes(), self.control.views.disks()
+        return {
+            disk.disk: disk.capacity - used[disk.disk]
+            for disk in disks
+            if disk.disk in used and disk.capacity > 0
+        }
+
     def active_disks(self) -> frozenset[DiskId]:
         """Return the active disks, whether or not their nodes are responsive."""
         return frozenset(disk.disk for disk in self.control.views.disks() if disk.state == "active")

@@ -201,7 +201,7 @@ class RepairDriver:
             log.info("disk_examination_failed volume=%d why=%s", self._volume, error)
         await run_sliced(self._examiner.drop_retained_strays())
         await self._scan()
-        if self.core.n_to_repair:
+        if self._must_repair_first():
             self._round = None
         elif not (self._has_moves() or self._better_owner):
             self._balance_at = float("-inf")
@@ -411,17 +411,23 @@ class RepairDriver:
     # --- rebalancing
 
     async def _balance(self, nursery: trio.Nursery, seen: DiskStates) -> None:
-        """Move fragments to emptier disks while nothing needs repair.
+        """Move fragments to emptier disks unless repairs come first.
 
         The next round is planned only after the old copies have been deleted. If another node is a better
         owner, the volume is handed over instead.
         """
-        if self.core.n_to_repair:
+        if self._must_repair_first():
             self._round = None
             return
         if not self._has_moves():
             await self._plan_balance()
         self._begin_moves(nursery, seen)
+
+    def _must_repair_first(self) -> bool:
+        """Return True if repairs are due, unless they wait for space that only rebalancing can free."""
+        if not self.core.n_to_repair:
+            return False
+        return not (self._services.control.full_disks() and self.core.tasks) or self._has_feasible_task()
 
     @property
     def can_rebalance(self) -> bool:
@@ -434,7 +440,7 @@ class RepairDriver:
     def _begin_moves(self, nursery: trio.Nursery, seen: DiskStates) -> None:
         """Start the planned moves up to the concurrency limit, and drop those that no longer help."""
         planned = self._round
-        if planned is None or not planned.moves or self.core.n_to_repair:
+        if planned is None or not planned.moves or self._must_repair_first():
             return
         disks = {disk.disk: disk for disk in topology_of(self._services.control.views).disks}
         loads, waiting = find_disk_loads(self._services), list[Move]()
@@ -460,7 +466,9 @@ class RepairDriver:
             return
         self._balance_at, self._round = now + BALANCE_SECONDS, None
         self._planned_disks = self._planned_disks.union(loads)
-        if await self._check_failback(local_replica_disks(loads, loads)):
+        if self.core.n_to_repair:
+            self._better_owner = None
+        elif await self._check_failback(local_replica_disks(loads, loads)):
             return
         disks = {disk.disk: disk for disk in topology_of(world.control.views).disks}
         local_disks = local_replica_disks(world.local_disks(), loads)

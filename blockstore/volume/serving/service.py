@@ -218,7 +218,7 @@ class VolumeService:
         self.state.map.cache.read_local = self._blocks.read_now
         self.lookups = LookupHandler(world, taken.state, self._cache, weak_callback(self._grant_read_lease))
         journal = Journal(session, taken.state.sequence + 1, taken.to_seal, moved=taken.moved)
-        allocator = ChunkAllocator(record.volume, record.epoch, self._fork_rng())
+        allocator = ChunkAllocator(record.volume, record.epoch, self._fork_rng(), world.reported_free_bytes)
         self._promises = PromiseTimer(partial(_find_mark_time, world)) if record.kind == "bucket" else None
         wall = world.clock.wall()
         promise = NO_PROMISE if self._promises is None else self._promises.renew(world.clock.now(), wall)

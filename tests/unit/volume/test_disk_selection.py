@@ -11,7 +11,7 @@ from blockstore.errors import QuorumLost
 from blockstore.ids import DiskId, VolumeId
 from blockstore.placement.policy import Policy
 from blockstore.volume.chunks.allocator import AVOID_SECONDS, ChunkAllocator
-from blockstore.volume.chunks.disk_selection import can_place_chunk, choose_placement
+from blockstore.volume.chunks.disk_selection import STRIDE_MIN, can_place_chunk, choose_placement
 
 POLICY = Policy.parse("replicated(3)")
 
@@ -62,7 +62,7 @@ def test_load_spreads() -> None:
     for _ in range(400):
         choose_placement(POLICY, GROUPS, disks(1, 2, 3, 4, 5, 6), (), used, chance)
     by_group = used[DiskId(1)], used[DiskId(6)]  # each is in one group alone
-    assert min(by_group) > 60
+    assert min(by_group) > 60 * STRIDE_MIN
 
 
 def test_failed_disk_is_avoided_temporarily_unless_needed() -> None:

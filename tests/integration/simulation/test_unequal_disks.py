@@ -1,0 +1,45 @@
+"""Three small and two large disks hold three copies of as much data as fits the small ones once."""
+
+import trio
+
+from blockstore.ids import KiB, MiB
+from blockstore.volume.chunks import allocator
+from tests.support.simulation.scenario import run
+from tests.support.simulation.small_disks import SCALED, resize_disks
+
+SETTINGS = SCALED | {"BALANCE_SECONDS": 3.0, "SESSION_IDLE_SECONDS": 3.0}
+
+
+async def load(case):
+    await resize_disks(case, [size * MiB for size in (24, 24, 24, 96, 96)])
+    for number in range(190):
+        await case.bucket.put(f"v{number}", bytes([number]) * 250 * KiB)
+
+
+def count_incomplete(case):
+    return sum(0 in entry.placement.disks for _, entry in case.service("x").state.chunks.entries())
+
+
+def test_every_new_chunk_gets_all_copies():
+    async def script(case):
+        await load(case)
+        assert not count_incomplete(case)
+
+    run("replicated(3)", 5, script, SETTINGS | {"BALANCE_SECONDS": 600.0})
+
+
+def test_rebalancing_makes_space_for_repairs(monkeypatch):
+    monkeypatch.setattr(allocator, "find_strides", lambda free_bytes: {})
+
+    async def script(case):
+        await load(case)
+        assert count_incomplete(case)
+        for _ in range(90):
+            await trio.sleep(1)
+            if not count_incomplete(case):
+                break
+        assert not count_incomplete(case)
+        for number in range(190):
+            assert await case.bucket.get(f"v{number}") == bytes([number]) * 250 * KiB
+
+    run("replicated(3)", 5, script, SETTINGS)

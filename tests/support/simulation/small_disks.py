@@ -1,0 +1,29 @@
+"""Simulated disks that fill up quickly, with the sizes that concern space scaled down by 64."""
+
+import trio
+
+from blockstore.ids import KiB, MiB
+from tests.support.simulation.bootstrap import DISK
+
+SCALED = {
+    "CHUNK_BYTES_MAX": MiB,
+    "APPEND_BYTES_MAX": 64 * KiB,
+    "SHARD_UNIT_BYTES": 16 * KiB,
+    "DISK_RESERVE_BYTES_MIN": MiB,
+    "LARGE_STEP_BYTES": 256 * KiB,
+    "N_RESERVED": 0,
+    "CHANGED_BYTES_MIN": 0,
+    "CAPACITY_CHECK_SECONDS": 1.0,
+    "LOST_AFTER_SECONDS": 600.0,
+}
+
+
+async def resize_disks(case, sizes):
+    """Restart each node with a disk of the given size."""
+    for node, size in zip(case.cluster.nodes, sizes, strict=True):
+        disk = node.machine.disk(DISK)
+        disk.capacity_bytes, disk.never_fills = size, False
+        case.cluster.kill(node, power=False)
+        case.cluster.start(node)
+        await trio.sleep(2)
+    await case.settled()
