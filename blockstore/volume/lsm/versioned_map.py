@@ -413,24 +413,40 @@ class VersionedMap:
 
         The second result is the next start key, which is empty at the end. May raise `BlocksMissing`.
         """
+        references, rest = self.references_to(chunks, start, n_keys)
+        return self.versions_of([key for key, _ in references], chunks), rest
+
+    def references_to(
+        self, chunks: Collection[ChunkId], start: bytes, n_keys: int
+    ) -> tuple[list[tuple[bytes, set[ChunkId]]], bytes]:
+        """Return the keys that may have data in `chunks`, each with those chunks, and the next start key.
+
+        The scanned runs may hold outdated states, which `versions_of` ignores. May raise `BlocksMissing`.
+        """
         runs = [run for run in self._runs if not run.chunks.isdisjoint(chunks)]
-        keys: list[bytes] = []
-        rest = b""
+        references: list[tuple[bytes, set[ChunkId]]] = []
         n_seen = 0
         for key, state in self._scan(start, runs):
             if n_seen >= n_keys:
-                rest = key
-                break
+                return references, key
             n_seen += _weight_of(state)
-            if state is not None and any(_in_chunks(version, chunks) for version in _versions(state)):
-                keys.append(key)
-        # Look the keys up again, because the scanned runs may hold outdated states.
+            versions = () if state is None else _versions(state)
+            if used := {
+                part.chunk for version in versions for part in version.extents if part.chunk in chunks
+            }:
+                references.append((key, used))
+        return references, b""
+
+    def versions_of(
+        self, keys: Sequence[bytes], chunks: Collection[ChunkId]
+    ) -> list[tuple[bytes, StoredVersion]]:
+        """Return the keys' versions that have data in `chunks`. May raise `BlocksMissing`."""
         return [
             (key, version)
             for key, state in zip(keys, self.states_of(keys), strict=True)
             for version in _versions(state)
             if _in_chunks(version, chunks)
-        ], rest
+        ]
 
     def states_from(self, start: bytes, n_keys: int) -> tuple[list[tuple[bytes, KeyState]], bytes]:
         """Return up to `n_keys` keys from `start` with their states, or fewer if the states are large.

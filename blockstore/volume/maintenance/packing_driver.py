@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
+from typing import TypeVar
 
 import trio
 
@@ -30,8 +31,10 @@ from blockstore.volume.maintenance.packing import (
     plan_stripes,
     records_of,
 )
+from blockstore.volume.memory.chunk_keys import ChunkKeyCollector
 
 log = logging.getLogger("blockstore.volume")
+T = TypeVar("T")
 
 KEYS_PER_REQUEST = 1_000
 """Keys scanned between two yields to the event loop."""
@@ -39,6 +42,8 @@ ATTEMPTS_MAX = 3
 """Attempts to write a stripe as a single extent."""
 ITEMS_MAX = 1_500
 """Items from which a batch is laid out. Tiny ones all share a stripe, whose values are read in one step."""
+READS_MAX = 128
+"""Values or index blocks that are read concurrently. More would overflow a disk's read queue."""
 
 
 class ValuePacker:
@@ -67,31 +72,71 @@ class ValuePacker:
         """Stop writing to the open chunks, and return their lengths. No pass may be in progress."""
         return self._writer.finish()
 
-    async def empty(self, chunks: Collection[ChunkId]) -> int:
-        """Move the live values out of the chunks, and return the number of values moved."""
+    async def empty(self, chunks: Collection[ChunkId], upcoming: Sequence[ChunkId] = ()) -> int:
+        """Move the live values out of the chunks, and return the number of values moved.
+
+        A scan of the index also notes the keys of the `upcoming` chunks, whose passes then need none.
+        """
         began, moved_before = self._services.clock.now(), self.moved_values
-        start = b""
-        while True:
-            items: list[PackItem] = []
-            while len(items) < ITEMS_MAX:
-                keys = self._state.map
-                scan = partial(keys.versions_in_chunks, chunks, start, KEYS_PER_REQUEST)
-                versions, start = await with_blocks(
-                    self._services.reader, self._services.clock, keys.cache, scan
-                )
-                items += items_of(versions)
-                await trio.lowlevel.checkpoint()
-                if not start:
-                    break
-            await self._move(items, chunks)
-            if not start or not self._should_continue():
-                break
+        keys = self._services.memory.chunk_keys.take(chunks)
+        if keys is not None:
+            await self._move_keys(keys, chunks)
+        if keys is None or (self._should_continue() and self._has_live_bytes(chunks)):
+            await self._move_scanned(chunks, upcoming)
         n_moved = self.moved_values - moved_before
         log.info(
             "packed volume=%d chunks=%d values=%d seconds=%.3f",
             self._state.volume, len(chunks), n_moved, self._services.clock.now() - began,
         )  # fmt: skip
         return n_moved
+
+    def _has_live_bytes(self, chunks: Collection[ChunkId]) -> bool:
+        return any(
+            entry is not None and entry.live_bytes > 0 for entry in map(self._state.chunks.find, chunks)
+        )
+
+    async def _move_scanned(self, chunks: Collection[ChunkId], upcoming: Sequence[ChunkId]) -> None:
+        """Scan the index, and move the values in `chunks` as they are found."""
+        memory = self._services.memory
+        later = (chunk for chunk in upcoming if chunk not in chunks)
+        collector = ChunkKeyCollector(later, memory.budget.shares.chunk_keys)
+        sought = frozenset((*chunks, *upcoming)) if upcoming else chunks
+        start, keys = b"", list[bytes]()
+        while True:
+            scan = partial(self._state.map.references_to, sought, start, KEYS_PER_REQUEST)
+            references, start = await self._read_index(scan)
+            for key, used in references:
+                collector.add(key, used)
+                if any(chunk in chunks for chunk in used):
+                    keys.append(key)
+            if not start:
+                memory.chunk_keys.keep(collector)
+            if not start or len(keys) >= ITEMS_MAX:
+                await self._move_keys(keys, chunks)
+                if not start or not self._should_continue():
+                    return
+                keys = []
+
+    async def _move_keys(self, keys: Sequence[bytes], chunks: Collection[ChunkId]) -> None:
+        """Move the values that the sorted keys have in `chunks` now."""
+        items: list[PackItem] = []
+        for at in range(0, len(keys), READS_MAX):
+            items += items_of(
+                await self._read_index(
+                    partial(self._state.map.versions_of, keys[at : at + READS_MAX], chunks)
+                )
+            )
+            if len(items) >= ITEMS_MAX <= len(keys) - at:
+                await self._move(items, chunks)
+                if not self._should_continue():
+                    return
+                items = []
+        await self._move(items, chunks)
+
+    async def _read_index(self, query: Callable[[], T]) -> T:
+        """Let other tasks run, and then answer a query, fetching the index blocks that it needs."""
+        await trio.lowlevel.checkpoint()
+        return await with_blocks(self._services.reader, self._services.clock, self._state.map.cache, query)
 
     async def is_empty(self, chunks: Collection[ChunkId]) -> bool:
         """Return True if no version has data in the chunks."""
@@ -212,7 +257,11 @@ class ValuePacker:
         requests = [
             (extents, placements, 0, sum(extent.length for extent in extents)) for extents in extent_lists
         ]
-        return await self._services.reader.read_many(requests, SoftDeadline(self._services.clock.now()))
+        values: list[bytes] = []
+        for at in range(0, len(requests), READS_MAX):
+            deadline = SoftDeadline(self._services.clock.now())
+            values += await self._services.reader.read_many(requests[at : at + READS_MAX], deadline)
+        return values
 
     async def _write(self, data: bytes) -> tuple[Extent, ...]:
         """Write the data, remember the chunks used, and return the extents."""

@@ -333,7 +333,8 @@ class VolumeMaintenance:
             self._n_passes += 1
             try:
                 async with self._services.memory.packing_slots:
-                    n_moved = await self._packer.empty(frozenset(chunk for chunk, _ in chosen))
+                    upcoming = [chunk for chunk, _ in self._packing_candidates(self._services.clock.now())]
+                    n_moved = await self._packer.empty(frozenset(chunk for chunk, _ in chosen), upcoming)
             except BlockStoreError as error:
                 if str(error) != last_error:  # A full store retries every two seconds.
                     last_error = str(error)
@@ -347,14 +348,13 @@ class VolumeMaintenance:
             elif not n_moved and not is_full:
                 pause = PACK_RETRY_SECONDS
 
+    def _packing_candidates(self, now: float) -> ChunkSelection:
+        journals_too = self._policy != self._policy.journal_policy()
+        return self._owner.chunks_to_pack(self._needed_chunks(), now, self._policy, journals_too=journals_too)
+
     def _chunks_to_pack(self, now: float) -> ChunkSelection:
         """Return the chunks that the next packing pass empties."""
-        candidates = self._owner.chunks_to_pack(
-            self._needed_chunks(),
-            now,
-            self._policy,
-            journals_too=self._policy != self._policy.journal_policy(),
-        )
+        candidates = self._packing_candidates(now)
         bytes_max = FULL_ROUND_BYTES_MAX if self._journal.is_full else ROUND_BYTES_MAX
         is_due = any(self._holds_inherited_values(chunk, entry) for chunk, entry in candidates)
         return choose_chunks(candidates, self._policy, bytes_max, is_due=is_due) or self._tiny_chunks(now)

@@ -11,6 +11,7 @@ from blockstore.metrics import Metric, counter, gauge
 from blockstore.runtime.buffers import BufferPool
 from blockstore.runtime.net.connection_budget import ConnectionBudget
 from blockstore.volume.memory.budget import MemoryBudget
+from blockstore.volume.memory.chunk_keys import ChunkKeyCache
 from blockstore.volume.memory.shares import MemoryShares, split_budget
 
 
@@ -35,6 +36,7 @@ class NodeMemory:
         self.merge_slots = trio.CapacityLimiter(shares.n_jobs)
         self.packing_slots = trio.CapacityLimiter(shares.n_jobs)
         """Merges and packing passes hold megabytes of buffers, so only a few of them run concurrently."""
+        self.chunk_keys = ChunkKeyCache()
         self._blocks, self._buffers = blocks, buffers
         buffers.idle_bytes_max = shares.buffers
         self._has_excess = trio.Event()

@@ -32,6 +32,9 @@ BUFFER_FRACTION = 0.06
 BLOCK_CACHE_BYTES_MAX = 1 * GiB
 """The index of eleven million typical keys. Resizing a larger hash table would stall the event loop."""
 
+CHUNK_KEYS_BYTES_MAX = 32 * MiB
+"""Half a million typical keys, which one step of the event loop may have to sort."""
+
 BYTES_PER_JOB = 256 * MiB
 """The budget that allows one more concurrent merge and one more concurrent packing pass."""
 JOBS_MIN = 2
@@ -53,6 +56,11 @@ class MemoryShares:
     def connections(self) -> int:
         """The most that connections take from the other shares."""
         return _connection_bytes_max(self.total)
+
+    @property
+    def chunk_keys(self) -> int:
+        """The part of the margin for the keys of the chunks that packing will empty next."""
+        return min(self.total // 64, CHUNK_KEYS_BYTES_MAX)
 
     @property
     def n_jobs(self) -> int:

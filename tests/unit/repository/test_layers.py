@@ -127,7 +127,7 @@ PURE_MODULES = {
     "volume/lsm": "*",
     "volume/versions": "*",
     "volume/maintenance": "owner_affinity packing",
-    "volume/memory": "budget cache_pool shares",
+    "volume/memory": "budget cache_pool chunk_keys shares",
     "volume/serving": """
         audit authorization hibernation history hosting listing lookups owner_lease pacing promises published
         read_leases requests settings stats watch

@@ -18,10 +18,14 @@ from blockstore.codec.messages import ANY, Extent, Placement
 from blockstore.errors import Busy, Corrupt
 from blockstore.ids import ChunkId, DiskId
 from blockstore.placement.policy import Policy
+from blockstore.runtime.buffers import BufferPool
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.chunks.table import PACKED
 from blockstore.volume.journal.value_cache import ValueCache
+from blockstore.volume.lsm.block_cache import BlockCache
 from blockstore.volume.maintenance.packing_driver import ATTEMPTS_MAX, ValuePacker
+from blockstore.volume.memory.budget_driver import NodeMemory
+from blockstore.volume.memory.shares import BUDGET_BYTES_MIN, split_budget
 from tests.unit.volume.test_state import JOURNAL, VOLUME, StateHarness
 
 TARGET = ChunkId(VOLUME, 1, 50)
@@ -47,7 +51,14 @@ class Packing:
         for key, value in VALUES.items():
             self.put(key, value)
         clock = SimpleNamespace(now=trio.current_time)
-        world = cast("OwnerServices", SimpleNamespace(reader=self, clock=clock))
+        world = cast(
+            "OwnerServices",
+            SimpleNamespace(
+                memory=NodeMemory(split_budget(BUDGET_BYTES_MIN), BlockCache(), BufferPool()),
+                reader=self,
+                clock=clock,
+            ),
+        )
         context: Any = SimpleNamespace(
             services=world, state=self.state, policy=Policy(k, 2), commit=self.commit, is_quiet=lambda: True,
             cache=self.cache,
