@@ -36,6 +36,7 @@ from blockstore.errors import (
     DiskFailed,
     FragmentFull,
     FragmentSealed,
+    OffsetMismatch,
     PreconditionFailed,
     ProtocolViolation,
     StaleEpoch,
@@ -351,8 +352,9 @@ class DataWriter:
                 for open_chunk in list(self._open):
                     if open_chunk.core.chunk[:2] == chunk.core.chunk[:2]:
                         self._close(open_chunk)
+        is_consequence = isinstance(error, OffsetMismatch) and isinstance(chunk.error, Busy)
         # These errors are not the disk's fault.
-        if not isinstance(error, (StaleEpoch, FragmentSealed, FragmentFull, Busy)):
+        if not isinstance(error, (StaleEpoch, FragmentSealed, FragmentFull, Busy)) and not is_consequence:
             now = self._caller.now()
             seconds = AVOID_FACTOR * self._lateness.find_wasted_seconds(chunk.core, disk, now)
             self._avoid_until[disk] = now + min(max(AVOID_SECONDS, seconds), AVOID_SECONDS_MAX)

@@ -24,6 +24,7 @@ from blockstore.codec.wire.general_messages import *
 from blockstore.codec.wire.mirror_messages import *
 from blockstore.codec.wire.role_messages import *
 from blockstore.codec.wire.site_messages import *
+from blockstore.codec.wire.space_messages import *
 from blockstore.codec.wire.volume_messages import *
 from blockstore.ids import DiskId, NodeId, VolumeId
 
@@ -40,6 +41,7 @@ class DiskProblems(WireStruct, frozen=True):
     slow: tuple[DiskId, ...] = ()
     put_back: tuple[DiskId, ...] = ()
     discoveries: tuple[tuple[DiskId, int], ...] = ()
+    short: tuple[DiskId, ...] = ()
 
 
 class Sighting(WireStruct, frozen=True):
@@ -128,6 +130,8 @@ class Heartbeat(WireStruct, frozen=True, tag=90):
     """Owned volumes with a number of chunks whose wrong fragment is unknown. Older releases omit it."""
     connection_limit: tuple[int, bool] | None = None
     """The limit at which clients were recently refused, and whether the memory budget determines it."""
+    short: tuple[DiskId, ...] = ()
+    """Disks with so little space that owners must send `ExchangeSpace`. Older releases ignore it."""
 
 
 class LeaseGranted(WireStruct, frozen=True, tag=91):
@@ -196,7 +200,7 @@ WireMessage = (
     | SealFragment
     | DeleteFragment | ListFragments | FragmentList | RepairFragment | FindFragments
     | Scrub | ScrubProgress | ConfirmDisk | CompareFragments | FragmentComparison | LocateFragment
-    | FragmentLocation
+    | FragmentLocation | ExchangeSpace | SpaceStates
     | VolumeCall | Put | Delete | WriteResponse | Lookup | Found | LookupMany | LookupManyResponse
     | ListKeys | KeyPage
     | SnapshotCreate | SnapshotDelete | SnapshotList | SnapshotRecord | SnapshotRecords | Grant | Granted

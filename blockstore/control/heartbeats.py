@@ -184,6 +184,7 @@ class HeartbeatExchange:
             set_aside=beat.set_aside,
             inconsistent=beat.inconsistent,
             connection_limit=beat.connection_limit,
+            short=beat.short,
         )
         self.requested.on_report(sender, beat.requested, now)
         self.machines[sender] = MachineInfo(
@@ -318,6 +319,7 @@ class HeartbeatExchange:
             set_aside=facts.set_aside,
             inconsistent=facts.inconsistent,
             connection_limit=facts.connection_limit,  # older releases ignore it
+            short=facts.short,
         )
         message = self._wire.encode_bus(beat)
         news = (self._replica.leader, self._announcer.incarnation, replace(facts, used_bytes=()))

@@ -81,6 +81,7 @@ from blockstore.runtime.trio_caller import TrioCaller
 from blockstore.version import RELEASE
 from blockstore.volume.chunks.floors_driver import FloorRecorder
 from blockstore.volume.chunks.node_services import OwnerServices
+from blockstore.volume.chunks.pressure_driver import SpaceCoordinator
 from blockstore.volume.lsm.block_cache import BlockCache
 from blockstore.volume.memory.budget_driver import NodeMemory
 from blockstore.volume.serving.balancing import balance_owners
@@ -316,6 +317,7 @@ class StorageNode:
             blocks,
             self.memory,
             FloorRecorder(self.control, backend.clock),
+            SpaceCoordinator(node_file.node, backend.clock, network, nodes, self.control.full_disks),
             is_embedded=node_file.security == "embedded",
             is_read_only=backend.is_read_only,
         )
@@ -590,7 +592,10 @@ class StorageNode:
             self.control.event(code, text)
 
     def _build_health_report(self) -> NodeReport:
-        return build_node_report(self.control, self.disk_set, self.host, self._probes, self.backend)
+        report = build_node_report(self.control, self.disk_set, self.host, self._probes, self.backend)
+        reports = (report, *self.control.heartbeats.heard())
+        self._owner_services.space.set_short(frozenset(disk for each in reports for disk in each.short))
+        return report
 
     # --- Background tasks
 

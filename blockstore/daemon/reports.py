@@ -10,13 +10,16 @@ from blockstore.codec.erasure import fastest_kernel
 from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_EVICTION
 from blockstore.codec.messages import Vitals
 from blockstore.codec.wire.disk_messages import DiskDependents, FetchDiskDependents, FetchNodeDependents
+from blockstore.control.capacities import count_sharing
 from blockstore.control.health.disk_loss import single_out, single_out_nodes, split_dependents
 from blockstore.control.health.impairments import ProbeHistory
 from blockstore.control.health.safety import NodeReport, classify_disks, members_digest
 from blockstore.control.service import ControlPlane
+from blockstore.control.state.views import Views
 from blockstore.daemon.backends import NodeBackend
 from blockstore.daemon.disks.disk_set import DiskSet
 from blockstore.daemon.setup.node_directory import NodeFile
+from blockstore.ids import DiskId
 from blockstore.placement.fault_tolerance import DiskLocations
 from blockstore.runtime.machine.encryption import read_encryption
 from blockstore.runtime.machine.file_system_id import read_file_system_id
@@ -29,6 +32,9 @@ def build_node_report(
 ) -> NodeReport:
     """Build this node's health report for the control plane."""
     disks = disk_set.stores
+    n_sharing = control.views.cached(_count_sharing, ("disk/",))
+    for disk, fragment_store in disks.items():
+        fragment_store.allocator.workspace.poll(backend.clock.now(), n_sharing.get(disk, 1))
     stats_by_disk = {disk: fragment_store.stats() for disk, fragment_store in disks.items()}
     peer_reports, now = control.heartbeats.heard(), backend.clock.now()
     is_alone = len(control.views.disks()) < 2
@@ -50,6 +56,7 @@ def build_node_report(
         under_protected=host.under_protected(),
         repairs=host.repairs(),
         full=tuple(disk for disk, item in stats_by_disk.items() if item.is_full),
+        short=tuple(disk for disk, store in disks.items() if store.allocator.workspace.is_short),
         damaged=tuple(damaged.items()),
         tolerances=host.tolerances(disk_states, all_damaged),
         silent=tuple(node.node for node in views.nodes() if node.node not in live),
@@ -79,6 +86,10 @@ def build_node_report(
         unreachable=probes.unreachable,
         impaired=probes.impaired if views.common_level() >= LEVEL_WITH_EVICTION else (),
     )
+
+
+def _count_sharing(views: Views) -> dict[DiskId, int]:
+    return count_sharing(views, {disk.disk: disk.file_system for disk in views.disks()})
 
 
 def build_vitals(

@@ -25,6 +25,7 @@ from blockstore.codec.messages import (
     AppendFragment,
     ConfirmDisk,
     DeleteFragment,
+    ExchangeSpace,
     Failed,
     Fence,
     Fenced,
@@ -39,6 +40,7 @@ from blockstore.codec.messages import (
     Ok,
     ReadFragments,
     SealFragment,
+    SpaceStates,
 )
 from blockstore.control.health.impairments import STALLED_SECONDS
 from blockstore.errors import (
@@ -76,6 +78,7 @@ _ROLES: dict[type[Any], tuple[str, ...]] = {
     ListFragments: ("node", "admin"),
     FindFragments: ("node", "admin"),
     ConfirmDisk: ("node",),
+    ExchangeSpace: ("node",),
 }
 
 
@@ -132,6 +135,7 @@ class FragmentServer:
             ListFragments: self._list,
             FindFragments: self._find,
             ConfirmDisk: self._confirm,
+            ExchangeSpace: self._exchange_space,
         }
         highest = highest_epochs(disks.values())
         for disk in disks.values():
@@ -217,11 +221,27 @@ class FragmentServer:
             if on_ended is not None:
                 on_ended()
 
-        spec = message.create
-        vital = spec is not None and spec.capacity <= config.RESERVE_CHUNK_BYTES and call.peer.role == "node"
+        spec, is_client = message.create, call.peer.role != "node"
+        vital = spec is not None and spec.capacity <= config.RESERVE_CHUNK_BYTES and not is_client
         disk.append(
-            message.chunk, message.epoch, message.offset, payload.view, message.crc, spec, done, vital
+            message.chunk,
+            message.epoch,
+            message.offset,
+            payload.view,
+            message.crc,
+            spec,
+            done,
+            vital,
+            is_client,
         )
+
+    def _exchange_space(self, call: IncomingCall, message: ExchangeSpace) -> None:
+        states = (
+            disk.allocator.workspace.exchange(message.node, offer, self._clock.now())
+            for offer in message.offers
+            if (disk := self.disks.get(offer.disk)) is not None
+        )
+        call.respond(SpaceStates(tuple(states)))
 
     def find_progress(self, message: AppendFragment | ReadFragments) -> float:
         """Return when the disks of a pending request last advanced. Raise for an append to a stalled disk."""

@@ -72,6 +72,7 @@ class NodeReport:
     set_aside: tuple[tuple[DiskId, int, tuple[str, ...]], ...] = ()  # see `checks/unreadable_files.py`
     inconsistent: tuple[tuple[VolumeId, int], ...] = ()  # volume, chunks whose wrong fragment is unknown
     connection_limit: tuple[int, bool] | None = None  # see `checks/connections.py`
+    short: tuple[DiskId, ...] = ()  # short of space: see `node/disk/workspace.py`
 
     @property
     def serving(self) -> frozenset[VolumeId]:

@@ -25,7 +25,12 @@ def problems_of(reports: Iterable[NodeReport]) -> DiskProblems:
     affected = [
         report
         for report in reports
-        if report.suspect or report.damaged or report.full or report.slow or report.restored_disks
+        if report.suspect
+        or report.damaged
+        or report.full
+        or report.slow
+        or report.restored_disks
+        or report.short
     ]
     return DiskProblems(
         tuple(chain.from_iterable(report.suspect for report in affected)),
@@ -34,6 +39,7 @@ def problems_of(reports: Iterable[NodeReport]) -> DiskProblems:
         tuple(chain.from_iterable(report.slow for report in affected)),
         tuple(chain.from_iterable(report.restored_disks for report in affected)),
         tuple(chain.from_iterable(report.discoveries for report in affected)),
+        tuple(chain.from_iterable(report.short for report in affected)),
     )
 
 
@@ -45,6 +51,7 @@ def _as_report(problems: DiskProblems, is_included: Callable[[DiskId], bool]) ->
         slow=tuple(filter(is_included, problems.slow)),
         restored_disks=tuple(filter(is_included, problems.put_back)),
         discoveries=tuple(entry for entry in problems.discoveries if is_included(entry[0])),
+        short=tuple(filter(is_included, problems.short)),
     )
 
 
@@ -68,7 +75,9 @@ class RelayedReports:
             return
         self._applied = problems, node_of_disk
         damaged = (disk for disk, _ in problems.damaged)
-        disks = chain(problems.suspect, damaged, problems.full, problems.slow, problems.put_back)
+        disks = chain(
+            problems.suspect, damaged, problems.full, problems.slow, problems.put_back, problems.short
+        )
         by_node: dict[NodeId, set[DiskId]] = {}
         for disk in disks:
             if disk in node_of_disk:

@@ -25,7 +25,7 @@ INITIAL_RANGES: tuple[Range, ...] = (
 FIRST_BYTES = sum(end - start for start, end in INITIAL_RANGES)
 
 LOG_STEP_BYTES = 64 * KiB
-STEPS = ((1 * MiB, 256 * KiB), (4 * MiB, 1 * MiB), (64 * MiB, 4 * MiB))
+GROWTH_STEPS = ((1 * MiB, 256 * KiB), (4 * MiB, 1 * MiB), (64 * MiB, 4 * MiB))
 """Pairs of (data size limit, growth step). The average cost is the same for any step size."""
 LARGE_APPEND_BYTES = 512 * KiB
 LARGE_STEP_BYTES = 16 * MiB
@@ -88,7 +88,7 @@ def _step(data: int, n_appended: int) -> int:
     """Return the bytes by which to grow, given the data size and the size of the append."""
     if n_appended >= LARGE_APPEND_BYTES:
         return LARGE_STEP_BYTES
-    return next(step for below, step in STEPS if data < below or below == STEPS[-1][0])
+    return next(step for below, step in GROWTH_STEPS if data < below or below == GROWTH_STEPS[-1][0])
 
 
 def _rounded_up(n: int, unit: int) -> int:

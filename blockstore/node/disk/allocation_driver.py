@@ -11,11 +11,13 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
 
+from blockstore.config import CHUNK_BYTES_MAX
 from blockstore.errors import BlockStoreError, NoSpace
 from blockstore.ids import KiB
 from blockstore.node.disk.fragment import Fragment
 from blockstore.node.disk.inventory import FragmentInventory
 from blockstore.node.disk.slots_driver import SlotFiles
+from blockstore.node.disk.workspace_driver import DiskWorkspace
 
 OnRetry = Callable[[], None]
 OnRejected = Callable[[BlockStoreError], None]
@@ -30,6 +32,7 @@ class SpaceAllocator:
     ) -> None:
         """Initialize the allocator, which calls `fail` when a file has become unreliable."""
         self._slots, self._inventory, self._fail = slots, held, fail
+        self.workspace = DiskWorkspace(slots, held)
         self._growing: dict[Fragment, deque[tuple[OnRetry, OnRejected]]] = {}
         """The fragments that are growing, with the appends that wait for each."""
         self._to_shrink: deque[Fragment] = deque()
@@ -56,16 +59,20 @@ class SpaceAllocator:
         if (
             fragment not in self._growing
             and fragment.next_allocation(n, is_appended=True) != fragment.allocation
+            and not self.workspace.is_short
         ):
             self._grow(fragment, n, [])
 
     def _grow(self, fragment: Fragment, n: int, waiting: list[tuple[OnRetry, OnRejected]]) -> None:
         """Start allocating more file space for a fragment while its appends wait."""
-        is_tight = bool(waiting) and self._slots.is_almost_full(n)
+        is_tight = bool(waiting) and (self.workspace.is_short or self._slots.is_almost_full(n))
         larger = fragment.next_allocation(n, is_appended=not waiting, is_tight=is_tight)
         ranges = larger.ranges_beyond(fragment.allocation)
         n_bytes = sum(end - start for start, end in ranges)
         self._growing[fragment] = deque(waiting)
+        if (refusal := self.workspace.find_refusal(fragment, n_bytes)) is not None:
+            self._end(fragment, refusal)
+            return
         if not self._slots.begin_growing(n_bytes, fragment.vital):
             self._end(fragment, NoSpace(self._slots.path(fragment.slot)))
             return
@@ -125,7 +132,7 @@ class SpaceAllocator:
     @property
     def has_room_to_rebuild(self) -> bool:
         """True if a fragment of any size fits without making the disk full."""
-        return self._slots.has_room_to_rebuild
+        return self._slots.has_room_to_rebuild and self.workspace.has_headroom(CHUNK_BYTES_MAX)
 
     def release_if_deleted(self, fragment: Fragment) -> bool:
         """Release the space of a sealed fragment whose open file was unlinked, and return True if so."""

@@ -46,6 +46,7 @@ from blockstore.errors import (
 from blockstore.ids import ChunkId, KiB
 from blockstore.node.disk.allocation import FIRST_BYTES, FragmentAllocation, minimum_allocation, unused_ranges
 from blockstore.node.disk.recovery import PieceIndex, RecoveredState, scan_log
+from blockstore.node.disk.workspace import SpaceUse
 from blockstore.runtime.interfaces import FileWrite, Range
 
 AppendCallback = Callable[[int | BlockStoreError], None]
@@ -120,6 +121,7 @@ class Fragment:
         "stopped",
         "tenancy",
         "unread",
+        "use",
         "vital",
         "when_idle",
     )
@@ -150,6 +152,7 @@ class Fragment:
         self.prepared = 0  # the file's blocks have been written up to this offset
         self.allocation = FragmentAllocation()
         self.allocated_bytes = FIRST_BYTES  # disk space allocated to the file
+        self.use = SpaceUse.OWNER
         self.vital = False  # deletes depend on it, so it gets space even on a full disk
         self.rewriting = False  # a header write is in flight
         self.stopped = False  # its owner is about to seal it

@@ -51,6 +51,8 @@ from blockstore.node.disk.reserved_slots import RESERVED_ALLOCATION, RESERVED_SL
 from blockstore.node.disk.set_aside import SetAsideFiles
 from blockstore.node.disk.slots_driver import FOLDER, SlotFiles, file_name, slot_number
 from blockstore.node.disk.stats import AppendLoad, DiskStats
+from blockstore.node.disk.workspace import SpaceUse
+from blockstore.placement.reserves import reserve_bytes
 from blockstore.runtime.disk_latency import idle_seconds, stalled_seconds
 from blockstore.runtime.interfaces import DiskFile, DiskIo, FileWrite
 
@@ -69,6 +71,7 @@ class QueuedAppend(NamedTuple):
     create: FragmentSpec | None
     on_done: AppendCallback
     vital: bool
+    is_client: bool
 
 
 @asynccontextmanager
@@ -161,8 +164,7 @@ class FragmentStore:
                 fragment.damaged = True
         self._fence_store.rewrite()
         self._had_fences = bool(self.all_highest())
-        reserve = self.stats().capacity_bytes // config.DISK_RESERVE_SHARE
-        self._slots.reserve_bytes = max(config.DISK_RESERVE_BYTES_MIN, reserve)
+        self._slots.reserve_bytes = reserve_bytes(self.stats().capacity_bytes)
 
     def _recover_slot(self, slot: int, *, is_retry: bool = False) -> None:
         """Recover a slot file as a fragment or a free slot, or record it as unreadable."""
@@ -300,7 +302,7 @@ class FragmentStore:
         free = self._slots.free_bytes()
         used = self.inventory.used_bytes
         n_damaged = len(self.reads.damaged) + len(self.inventory.unreadable) + self.inventory.is_copy
-        n, is_full = len(self._fragments), self._slots.is_full
+        n, is_full = len(self._fragments), self._slots.is_full or self.allocator.workspace.is_full
         return DiskStats(used + free, used, free, n, self.suspect, is_full, n_damaged, self._disk.file_system)
 
     def is_disk_present(self) -> bool:
@@ -325,11 +327,12 @@ class FragmentStore:
         create: FragmentSpec | None,
         on_done: AppendCallback,
         vital: bool = False,
+        is_client: bool = False,
     ) -> None:
         """Append to a fragment, and call `on_done(length)` once these and all earlier bytes are durable.
 
         `data` must not change until then. A `vital` fragment is one that deletes depend on, so it is created
-        even on a full disk.
+        even on a full disk. A client's fragment never grows into the workspace.
         """
         try:
             self._check(chunk, epoch)
@@ -337,16 +340,18 @@ class FragmentStore:
                 raise Busy(f"the write queue of disk {self.disk_id} is full")
             fragment = self._fragments.get(chunk)
             if fragment is None:
-                self._create(QueuedAppend(chunk, epoch, offset, data, crc, create, on_done, vital))
+                self._create(QueuedAppend(chunk, epoch, offset, data, crc, create, on_done, vital, is_client))
                 return
             if fragment.index is None:
-                again = partial(self.append, chunk, epoch, offset, data, crc, create, on_done, vital)
+                again = partial(
+                    self.append, chunk, epoch, offset, data, crc, create, on_done, vital, is_client
+                )
                 self.reads.load_index(fragment, again, on_done)
                 return
             if self.allocator.must_wait(fragment, offset, len(data)):
                 self.load.add(len(data))
                 self.allocator.wait(fragment, len(data), *self._retry_callbacks(QueuedAppend(
-                    chunk, epoch, offset, data, crc, create, on_done, vital
+                    chunk, epoch, offset, data, crc, create, on_done, vital, is_client
                 )))  # fmt: skip
                 return
             file = self._slots.file(fragment.slot)  # first, so that a failure changes nothing
@@ -514,6 +519,7 @@ class FragmentStore:
         """Create a fragment in a free slot and perform its first append."""
         fragment = Fragment.create(append.chunk, spec, free)
         fragment.vital = append.vital
+        fragment.use = SpaceUse.CLIENT if append.is_client else SpaceUse.OWNER
         fragment.is_known = True
         if self._slots.reserved.is_in_use(free.slot):
             fragment.allocation, fragment.allocated_bytes = RESERVED_ALLOCATION, RESERVED_SLOT_BYTES
@@ -820,13 +826,18 @@ class FragmentStore:
                 self._fail(fragment, error)
             on_done(error)
             return
-        free = fragment.free()
+        free, n_bytes = fragment.free(), fragment.length
+        self._slots.releasing_bytes += n_bytes
+
+        def on_freed() -> None:
+            self._slots.releasing_bytes -= n_bytes
 
         def written(error: BlockStoreError | None) -> None:
             if error is not None:
+                on_freed()
                 self._fail(fragment, error)
             else:
-                self._slots.free_allocated(free, file)
+                self._slots.free_allocated(free, file, on_freed)
             on_done(error)
 
         file.submit((FileWrite(0, (encode_header(free),)),), written)

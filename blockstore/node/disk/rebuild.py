@@ -26,6 +26,7 @@ from blockstore.node.disk.allocation_driver import SpaceAllocator
 from blockstore.node.disk.fence_driver import OnDone
 from blockstore.node.disk.fragment import AppendCallback, Fragment, PendingAppend
 from blockstore.node.disk.slots_driver import SlotFiles
+from blockstore.node.disk.workspace import SpaceUse
 from blockstore.runtime.interfaces import DiskFile
 
 OnReady = Callable[[Fragment | BlockStoreError | None], None]
@@ -106,6 +107,7 @@ class FragmentRebuilder:
         """Append rebuilt data, and call `on_done(length)` once it is durable."""
         try:
             self._check_present(fragment)
+            fragment.use = SpaceUse.REPAIR
             if self._allocator.must_wait(fragment, fragment.length, len(data)):
                 again = partial(self.append, fragment, data, on_done)
                 self._allocator.wait(fragment, len(data), again, on_done)

@@ -87,13 +87,15 @@ class SlotFiles:
         self.reserve_bytes = 0
         self.last_inherited = 0
         """The highest number of a slot from before this start."""
+        self.releasing_bytes = 0
+        """The space of deleted fragments that the file system has yet to free."""
         self._growing_bytes = 0
         self._is_creating_reserved = False
         self._waiting: dict[int, deque[_SlotRequest]] = {}
         self._n_removing = 0
         self._files: OrderedDict[int, DiskFile] = OrderedDict()
         self._closed = False
-        self._is_gone = False
+        self.is_gone = False
 
     def start(self) -> None:
         """Begin preallocating full-size slots and the reserved slots."""
@@ -167,20 +169,29 @@ class SlotFiles:
         try:
             return self._disk.free_bytes()
         except DiskFailed as error:
-            if not self._is_gone:
-                self._is_gone = True
+            if not self.is_gone:
+                self.is_gone = True
                 self._on_error(error)
             return 0
 
     @property
     def is_full(self) -> bool:
         """True if only vital chunks should be opened here, because a first allocation step might fail."""
-        return self._available_bytes(False) < LARGE_STEP_BYTES and not self._is_gone
+        return self._available_bytes(False) < LARGE_STEP_BYTES and not self.is_gone
 
     @property
     def has_room_to_rebuild(self) -> bool:
         """True if a fragment of any size fits without making the disk full."""
         return self._available_bytes(False) >= file_bytes(CHUNK_BYTES_MAX) + LARGE_STEP_BYTES
+
+    def measure(self) -> tuple[int, int, int]:
+        """Return the free bytes, those until the disk is full, and the further ones for vital fragments."""
+        total = self.free_bytes()
+        if self._disk.is_out_of_space:
+            return total, -LARGE_STEP_BYTES, 0
+        reserve = self._reserve_for(False) + LARGE_STEP_BYTES
+        free = total - self.slots.creating_bytes - self._growing_bytes - reserve
+        return total, free, reserve - self._reserve_for(True)
 
     def is_almost_full(self, n_appended: int) -> bool:
         """Return True if the disk is not full, but has no room for the append and a large step after it."""
@@ -326,7 +337,7 @@ class SlotFiles:
         """
         return self.reserved.is_in_use(header.slot) or self.reserved.should_reserve(header.slot_bytes)
 
-    def free_allocated(self, header: FragmentHeader, file: DiskFile) -> None:
+    def free_allocated(self, header: FragmentHeader, file: DiskFile, on_freed: Callable[[], None]) -> None:
         """Release a durably freed slot that still has its fragment's allocation.
 
         The slot joins the reserve if that is incomplete. Otherwise it is trimmed before it is reused. A file
@@ -334,13 +345,18 @@ class SlotFiles:
         putting the right file back would overwrite the slot's next fragment.
         """
 
+        def on_trimmed() -> None:
+            on_freed()
+            self.free(header)
+
         def trim() -> None:
             self.reserved.forget(header.slot)
-            file.submit_trim(unused_ranges_when_free(header.slot_bytes), lambda: self.free(header))
+            file.submit_trim(unused_ranges_when_free(header.slot_bytes), on_trimmed)
 
         def on_room(error: BlockStoreError | None) -> None:
             self.reserved.n_allocating -= 1
             if error is None:
+                on_freed()
                 self.reserved.put(header)
             else:
                 trim()
@@ -350,7 +366,7 @@ class SlotFiles:
             file.submit_allocate(RESERVED_RANGES, on_room)
         elif header.slot <= self.last_inherited and not self.is_full:
             self.reserved.forget(header.slot)
-            self._remove(header)
+            self._remove(header, on_freed)
         else:
             trim()
 
@@ -380,12 +396,15 @@ class SlotFiles:
         """
         if self._disk.is_out_of_space and not vital:
             return -1
+        return self.free_bytes() - self.slots.creating_bytes - self._growing_bytes - self._reserve_for(vital)
+
+    def _reserve_for(self, vital: bool) -> int:
         reserve = self.reserve_bytes // 4
         if not vital:  # the reserved slots are part of the reserve
             reserve = max(
                 reserve, self.reserve_bytes - (N_RESERVED - self.reserved.n_missing) * RESERVED_SLOT_BYTES
             )
-        return self.free_bytes() - self.slots.creating_bytes - self._growing_bytes - reserve
+        return reserve
 
     def _on_file(self, slot: int, size: int, outcome: DiskFile | BlockStoreError) -> None:
         """Write a free header to a newly created slot file, or handle the failure to create it."""
@@ -436,15 +455,16 @@ class SlotFiles:
             )
             waiter.on_slot(error if reserved is None else reserved)
 
-    def _remove(self, header: FragmentHeader) -> None:
+    def _remove(self, header: FragmentHeader, on_freed: Callable[[], None] = lambda: None) -> None:
         """Start deleting a slot's file."""
         self.drop(header.slot)
         self._n_removing += 1
-        self._disk.submit_remove(file_name(header.slot), self._on_removed)
+        self._disk.submit_remove(file_name(header.slot), partial(self._on_removed, on_freed))
 
-    def _on_removed(self, error: BlockStoreError | None) -> None:
+    def _on_removed(self, on_freed: Callable[[], None], error: BlockStoreError | None) -> None:
         """Retry slot creation for waiting requests after a slot file was deleted."""
         self._n_removing -= 1
+        on_freed()
         if error is not None:
             self._on_error(error)
         for size, waiting in list(self._waiting.items()):

@@ -16,6 +16,7 @@ from blockstore.ids import ChunkId, DiskId, NodeId
 from blockstore.runtime.interfaces import Caller, Clock, Network
 from blockstore.volume.chunks.flatten_admission import DiskHeadroom, FlattenQueue
 from blockstore.volume.chunks.floors_driver import FloorRecorder
+from blockstore.volume.chunks.pressure_driver import SpaceCoordinator
 from blockstore.volume.lsm.block_cache import BlockCache
 from blockstore.volume.memory.budget_driver import NodeMemory
 
@@ -63,6 +64,7 @@ class OwnerServices:
     memory: NodeMemory
     """The memory budget that all volumes of the node share."""
     floors: FloorRecorder
+    space: SpaceCoordinator
     flatten_queue: FlattenQueue = field(default_factory=FlattenQueue)
     """The queue of this node's clones that wait to be flattened."""
     is_embedded: bool = False

@@ -168,6 +168,10 @@ class ChunkTable:
         """Yield the chunks that are sealed and not empty."""
         return ((chunk, entry) for chunk, entry in self._chunks.items() if entry.length > 0)
 
+    def walk(self) -> Iterator[ChunkId]:
+        """Yield all chunks. The table may change between two of them."""
+        return (chunk for key in list(self._chunks.pages) for chunk, _ in self._chunks.page_items(key))
+
     def shuffled(self, rng: random.Random) -> Iterator[ChunkId]:
         """Yield the sealed, nonempty chunks in random order. The table may change between two of them."""
         keys = list(self._chunks.pages)

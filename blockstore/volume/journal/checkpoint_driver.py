@@ -93,6 +93,8 @@ class Checkpointer:
         """Bytes of runs and heads before replication."""
         self.flatten_runs = False
         """Whether the next merge includes foreign runs. Set once no value refers to foreign chunks."""
+        self.wait_for_space: Callable[[int], Awaitable[None]] | None = None
+        """Called with the bytes that a merge is about to write."""
         self._merging = (0, 0)
         self._n_writing = 0
         self._n_urgent = 0
@@ -342,7 +344,10 @@ class Checkpointer:
                     merge.push(source, entries)
                 else:
                     merge.end(source)
-            await output.add(builder.add(merge.take()))
+            blocks = builder.add(merge.take())
+            if self.wait_for_space is not None:
+                await self.wait_for_space(len(blocks))
+            await output.add(blocks)
             self._merging = (n_read, n_keys)
             await self._throttle(began, MERGE_PAUSE_RATIO * (1 - len(self._core.runs) / RUNS_MAX))
         if not builder.n_keys:

@@ -142,6 +142,10 @@ class OwnerCore:
             raise Busy("too many writes are waiting for the volume's journal")
         return False
 
+    def keep_alive(self, session: SessionId, now: float) -> None:
+        """Count a request that has to wait as activity of its session."""
+        self._last_seen[session] = now
+
     def expect(self, request: RequestId, on_result: OnResult, n_bytes: int = 0) -> None:
         """Register a new request of `n_bytes`, which the caller must later submit or refuse."""
         self._pending[request] = [on_result]
@@ -324,6 +328,11 @@ class OwnerCore:
         request = self.journal.own_request()
         self.expect(request, on_result)
         self.submit(request, record, None)
+
+    @property
+    def changing_chunks(self) -> set[ChunkId]:
+        """The chunks whose seal or drop record is in flight."""
+        return self._sealing | self._dropping
 
     def take_sealed(self) -> list[PendingSeal]:
         """Return the chunks whose seal has become durable since the last call."""

@@ -8,11 +8,12 @@ from dataclasses import dataclass
 from blockstore.codec.files.control_record import VolumeRecord
 from blockstore.codec.files.journal_record import JournalRecord
 from blockstore.codec.files.run_file import Result
-from blockstore.errors import NoSpace
+from blockstore.errors import Busy, NoSpace
 from blockstore.ids import RequestId
 from blockstore.placement.policy import Policy
 from blockstore.volume.chunks.deletion_queue import FragmentDeletionQueue
 from blockstore.volume.chunks.node_services import OwnerServices
+from blockstore.volume.chunks.pressure_driver import reclaiming_error
 from blockstore.volume.journal.control_record import ControlRecordWriter
 from blockstore.volume.journal.owner import OwnerCore
 from blockstore.volume.journal.state import VolumeState
@@ -41,6 +42,10 @@ class OwnerContext:
     async def commit(self, record: JournalRecord) -> Result:
         """Submit a record under a new request ID and return its result once it is durable and applied."""
         return await self.applied(self.core.journal.own_request(), record)
+
+    def refuse_queued_write(self) -> NoSpace | Busy:
+        """Build the error for an admitted write that no longer fits. Its retry waits for any reclaiming."""
+        return reclaiming_error() if self.services.space.pressure.short else self.no_space()
 
     def no_space(self) -> NoSpace:
         """Build the `NoSpace` error for the volume's storage policy."""

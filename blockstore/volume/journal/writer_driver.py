@@ -142,7 +142,7 @@ class JournalDriver:
                     self.begin()
                 elif has_seals:
                     await trio.sleep(FIRST_CHUNK_SECONDS)
-                    self._update_is_full()
+                    self.update_is_full()
                     # On a full store, leave the scarce slots to volumes that delete.
                     if not self.is_full and not self.has_begun.is_set():
                         self.begin()
@@ -214,7 +214,7 @@ class JournalDriver:
 
     def resume(self) -> None:
         """Undo `suspend`."""
-        self._update_is_full()
+        self.update_is_full()
         self._is_watching.set()
 
     # --- appends
@@ -359,7 +359,7 @@ class JournalDriver:
             pause = IDLE_SWEEP_SECONDS if self.core.is_idle else LATE_SWEEP_SECONDS
             await trio.sleep(pause)
             now = clock.now()
-            self._update_is_full()
+            self.update_is_full()
             writer = self.core.writer
             if writer is None or now - before > pause + STALL_SECONDS:
                 continue  # This process stalled, so acknowledgments may still be unread.
@@ -489,7 +489,7 @@ class JournalDriver:
         world, control_record = self._services, self._control_record
         if control_record.is_long and not control_record.holds_journal:
             raise JournalTooLong
-        self._update_is_full()
+        self.update_is_full()
         is_full = self.is_full
         live = world.live_disks() if is_full else world.live_disks() - world.full_disks()
         live -= avoidable_slow_disks(world, self._policy)
@@ -513,9 +513,9 @@ class JournalDriver:
         self.core.start_chunk(chunk, placement, capacity, note)
         self._opened, self._has_changes, self._is_wanted = world.clock.now(), False, False
         if is_full:
-            self._context.core.refuse(self.core.refuse_puts(), self._context.no_space())
+            self._context.core.refuse(self.core.refuse_puts(), self._context.refuse_queued_write())
 
-    def _update_is_full(self) -> None:
+    def update_is_full(self) -> None:
         """Recompute whether the policy's disks are full, and log a change."""
         was_full, self.is_full = self.is_full, is_full(self._services, self._policy)
         if self._context.policy.disk_class:  # Values that cannot be packed must not fill the journal's disks.

@@ -457,8 +457,11 @@ class DiskExaminer:
         for chunk in self._repairs.crowded_journals:
             self._leave_journal(chunk)
         to_end = self._repairs.select_due_seals(self._services.clock.now())[:PAGE_FRAGMENTS]
-        if not to_end:
-            return
+        if to_end:
+            await self.seal_chunks(to_end, seen)
+
+    async def seal_chunks(self, to_end: Collection[ChunkId], seen: DiskStates) -> None:
+        """Stop the appends to open chunks, and seal them after the data that their members have."""
         states_by_chunk: dict[ChunkId, list[FragmentState]] = {}
         reported, searched_disks = await find_fragments(self._services, to_end, self._owner.epoch)
         for state in reported:

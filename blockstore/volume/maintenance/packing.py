@@ -45,6 +45,8 @@ GAIN_BYTES_MIN = 16 * MiB
 PINNED_BYTES_MIN = 8 * MiB
 """Minimum garbage for which an idle owner stops using one of its own chunks."""
 MOVES_PER_RECORD = 500
+TIGHT_GROWTH_MAX = 33 / 32
+"""Limit for the size of a shared stripe relative to separate ones, when disks are short of space."""
 
 ValueMove = tuple[bytes, int, tuple[Extent, ...]]
 ChunkSelection = Sequence[tuple[ChunkId, ChunkEntry]]
@@ -158,11 +160,13 @@ def items_of(key_versions: Iterable[tuple[bytes, StoredVersion]]) -> Iterator[Pa
             yield PackItem(key, versions[0], tuple(version.sequence for version in versions))
 
 
-def plan_stripes(items: Iterable[PackItem], k: int) -> tuple[list[PackedStripe], list[PackItem]]:
+def plan_stripes(
+    items: Iterable[PackItem], k: int, *, is_tight: bool = False
+) -> tuple[list[PackedStripe], list[PackItem]]:
     """Lay out key-ordered items for k data shards. Return the shared stripes and the remaining items.
 
     The remaining items get their own stripes. They are the large ones, and the last few if sharing would
-    waste more space.
+    waste more space. With `is_tight`, so are all others whose stripe would need much padding.
     """
     unit_max = piece_bytes_max(k) // k
     small: list[PackItem] = []
@@ -175,7 +179,8 @@ def plan_stripes(items: Iterable[PackItem], k: int) -> tuple[list[PackedStripe],
         bounds = _fill(small, k, unit_max)
         batch, small = small[: bounds[-1]], small[bounds[-1] :]
         stripe = _shortest_stripe(batch, k, unit_max)
-        if small or k * stripe.unit <= sum(k * unit_of(item.version.size, k) for item in batch):
+        growth = stripe.unit / sum(unit_of(item.version.size, k) for item in batch)
+        if growth <= 1 or (growth <= TIGHT_GROWTH_MAX if is_tight else small):
             stripes.append(stripe)
         else:
             unshared += batch

@@ -48,9 +48,23 @@ READS_MAX = 128
 
 class ValuePacker:
     def __init__(
-        self, tenure: OwnerContext, writer: DataWriter, may_go_on: Callable[[], bool] = lambda: True
+        self,
+        tenure: OwnerContext,
+        writer: DataWriter,
+        may_go_on: Callable[[], bool] = lambda: True,
+        *,
+        is_urgent: bool = False,
     ) -> None:
-        """Create a packer. `may_go_on` is called before each stripe, and False stops the pass."""
+        """Create a packer. `may_go_on` is called before each stripe, and False stops the pass.
+
+        An urgent packer never pauses, and avoids padding.
+        """
+        self.pass_bytes = 0
+        """The bytes that the current or last pass has written."""
+        self.padding_bytes: dict[ChunkId, int] = {}
+        """The padding in the chunks that an urgent packer has written."""
+        self._is_urgent = is_urgent
+        self._step = SoftDeadline(0.0)
         self.moved_bytes = self.moved_values = 0
         self._services, self._state, self._writer, self._k = (
             tenure.services,
@@ -63,6 +77,16 @@ class ValuePacker:
         self._written: set[ChunkId] = set()
         self.open_bytes: dict[ChunkId, int] = {}
         """The bytes written to each chunk that was open at the last write."""
+
+    @property
+    def moved_at(self) -> float:
+        """When a read or write last made progress."""
+        return self._step.moved_at
+
+    def _next_step(self) -> SoftDeadline:
+        """Return the deadline of the next read or write."""
+        self._step.restart(self._services.clock.now())
+        return self._step
 
     def needed_chunks(self) -> frozenset[ChunkId]:
         """Return the chunks with written data that is not referenced yet."""
@@ -78,11 +102,15 @@ class ValuePacker:
         A scan of the index also notes the keys of the `upcoming` chunks, whose passes then need none.
         """
         began, moved_before = self._services.clock.now(), self.moved_values
+        self.pass_bytes = 0
         keys = self._services.memory.chunk_keys.take(chunks)
-        if keys is not None:
-            await self._move_keys(keys, chunks)
-        if keys is None or (self._should_continue() and self._has_live_bytes(chunks)):
-            await self._move_scanned(chunks, upcoming)
+        try:
+            if keys is not None:
+                await self._move_keys(keys, chunks)
+            if keys is None or (self._should_continue() and self.has_live_bytes(chunks)):
+                await self._move_scanned(chunks, upcoming)
+        finally:
+            self._written.clear()  # The journal retains the chunks of a move that is still in flight.
         n_moved = self.moved_values - moved_before
         log.info(
             "packed volume=%d chunks=%d values=%d seconds=%.3f",
@@ -90,7 +118,7 @@ class ValuePacker:
         )  # fmt: skip
         return n_moved
 
-    def _has_live_bytes(self, chunks: Collection[ChunkId]) -> bool:
+    def has_live_bytes(self, chunks: Collection[ChunkId]) -> bool:
         return any(
             entry is not None and entry.live_bytes > 0 for entry in map(self._state.chunks.find, chunks)
         )
@@ -136,6 +164,7 @@ class ValuePacker:
     async def _read_index(self, query: Callable[[], T]) -> T:
         """Let other tasks run, and then answer a query, fetching the index blocks that it needs."""
         await trio.lowlevel.checkpoint()
+        self._next_step()
         return await with_blocks(self._services.reader, self._services.clock, self._state.map.cache, query)
 
     async def is_empty(self, chunks: Collection[ChunkId]) -> bool:
@@ -156,7 +185,7 @@ class ValuePacker:
 
     async def _move(self, items: Sequence[PackItem], chunks: Collection[ChunkId]) -> None:
         """Relocate the items in shared stripes or individually, pausing between moves."""
-        stripes, unshared = plan_stripes(items, self._k)
+        stripes, unshared = plan_stripes(items, self._k, is_tight=self._is_urgent)
         moves = [
             *(partial(self._move_stripe, target) for target in stripes),
             *(
@@ -185,7 +214,7 @@ class ValuePacker:
 
     async def _throttle(self, began: float) -> None:
         """Sleep for as long as the last step took, unless the volume is quiet."""
-        await trio.sleep(0 if self._is_quiet() else self._services.clock.now() - began)
+        await trio.sleep(0 if self._is_urgent or self._is_quiet() else self._services.clock.now() - began)
 
     async def _move_stripe(self, stripe: PackedStripe) -> None:
         """Read and rewrite a stripe's values, replanning without those that could not be read."""
@@ -208,6 +237,7 @@ class ValuePacker:
         for _ in range(ATTEMPTS_MAX):
             extents = await self._write(content)
             if len(extents) == 1:
+                self._note_padding(extents[0].chunk, len(content) - sum(map(len, filter(None, values))))
                 await self._commit_moves(list(stripe.moves(extents[0])))
                 for item, extent in stripe.item_extents(extents[0]):
                     self._cache.move(item.version.extents[0], extent)
@@ -259,13 +289,16 @@ class ValuePacker:
         ]
         values: list[bytes] = []
         for at in range(0, len(requests), READS_MAX):
-            deadline = SoftDeadline(self._services.clock.now())
+            deadline = self._next_step()
             values += await self._services.reader.read_many(requests[at : at + READS_MAX], deadline)
         return values
 
     async def _write(self, data: bytes) -> tuple[Extent, ...]:
         """Write the data, remember the chunks used, and return the extents."""
-        extents = await self._writer.write(data, SoftDeadline(self._services.clock.now()))
+        extents = await self._writer.write(data, self._next_step())
+        self.pass_bytes += len(data)
+        for extent in extents:
+            self._note_padding(extent.chunk, self._k * extent.unit - extent.length)
         self._written |= {extent.chunk for extent in extents}
         open_chunks = self._state.chunks.open_chunks(PACKED)
         self.open_bytes = {
@@ -273,6 +306,10 @@ class ValuePacker:
             for chunk, _ in open_chunks
         }
         return extents
+
+    def _note_padding(self, chunk: ChunkId, n_bytes: int) -> None:
+        if n_bytes and self._is_urgent:
+            self.padding_bytes[chunk] = self.padding_bytes.get(chunk, 0) + n_bytes
 
     async def _commit_moves(
         self, moves: Sequence[ValueMove], staying: frozenset[ChunkId] = frozenset()

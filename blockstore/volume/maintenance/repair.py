@@ -138,6 +138,10 @@ class RepairDriver:
         """Queue the deletion of the listed strays that nothing refers to. Other passes may be running."""
         await run_sliced(self._examiner.drop_retained_strays())
 
+    async def seal_chunks(self, chunks: list[ChunkId]) -> None:
+        """Seal clients' open chunks without cutting off the values that they have yet to commit."""
+        await self._examiner.seal_chunks(chunks, self._disk_states())
+
     def discard_lost_writes(self) -> bool:
         """Have the next pass release the fragments that hold lost writes. Return False if there are none."""
         return self._examiner.unconfirmed_seals.discard()

@@ -107,6 +107,8 @@ class VolumeMaintenance:
         self._policy, self._owner, self._state = tenure.policy, tenure.core, tenure.state
         self._journal, self._checkpointer = journal, checkpointer
         self._packer, self._flattening, self._garbage = packer, flattening, tenure.garbage
+        self.packers = [packer]
+        """The packing loop's packer, and that of reclaiming once it exists."""
         self.segments = SegmentCollector(tenure)
         self._seen_records, self._changed_at = 0, self._services.clock.now()
         """The last observed number of journal records, and when it changed."""
@@ -206,8 +208,13 @@ class VolumeMaintenance:
         is_wasteful = any(
             chunk in written and pins_garbage(entry, written[chunk]) for chunk, entry in chunks.open_chunks()
         )
-        if is_wasteful and not self._packer.needed_chunks():
-            self._owner.finish_granted(journal.session, self._packer.finish_chunks())
+        if is_wasteful:
+            self.seal_packed(self._packer)
+
+    def seal_packed(self, packer: ValuePacker) -> None:
+        """Seal a packer's open chunks, unless it is moving values into them."""
+        if not packer.needed_chunks():
+            self._owner.finish_granted(self._journal.core.session, packer.finish_chunks())
             self._journal.wake()
 
     def check_journal_space(self) -> None:
@@ -276,6 +283,10 @@ class VolumeMaintenance:
         async with self._checkpointer.lock:
             await self._write_checkpoint()
 
+    async def checkpoint_urgently(self) -> None:
+        with self._checkpointer.unthrottled():
+            await self.checkpoint()
+
     async def shorten_journal(self) -> None:
         """Reduce the journal chunks and tiny chunks that the next owner inherits."""
         with self._checkpointer.unthrottled():
@@ -316,7 +327,7 @@ class VolumeMaintenance:
     def _needed_chunks(self) -> frozenset[ChunkId]:
         """Return the chunks that the journal, the checkpoint or packing needs without an index reference."""
         journal = self._control_record.journal_chunks()
-        packing = self._packer.needed_chunks() | self._flattening.needed_chunks()
+        packing = self._flattening.needed_chunks().union(*(packer.needed_chunks() for packer in self.packers))
         return journal | self._checkpointer.needed_chunks() | packing
 
     async def pack(self) -> None:
@@ -327,6 +338,8 @@ class VolumeMaintenance:
             pause = PACK_POLL_SECONDS
             is_full = self._journal.is_full
             chosen = self._chunks_to_pack(self._services.clock.now())
+            if chosen and self._is_workspace_needed():
+                chosen = self._tiny_chunks(self._services.clock.now())
             if not chosen:
                 self._retire_open_chunks()
                 continue
@@ -347,6 +360,14 @@ class VolumeMaintenance:
                 pause = 0.0
             elif not n_moved and not is_full:
                 pause = PACK_RETRY_SECONDS
+
+    def may_continue_packing(self) -> bool:
+        """Return False if the packing loop's pass must leave the remaining space to reclaiming."""
+        return self._packer.pass_bytes < RESERVE_CHUNK_BYTES or not self._is_workspace_needed()
+
+    def _is_workspace_needed(self) -> bool:
+        disks = (disk for placement in self._state.chunks.in_use for disk in placement.disks)
+        return self._services.space.is_reclaiming(disks)
 
     def _packing_candidates(self, now: float) -> ChunkSelection:
         journals_too = self._policy != self._policy.journal_policy()
@@ -399,6 +420,15 @@ class VolumeMaintenance:
         await self._journal_idle()
         await self.clean_up_once()  # Send the deletions.
 
+    async def release_dead_chunks(self) -> None:
+        """Drop the dead chunks and wait for their deletion, even if the journal is never idle."""
+        self._collect_chunks()
+        changing = self._owner.changing_chunks
+        while changing & self._owner.changing_chunks:  # noqa: ASYNC110  (one append)
+            await trio.sleep(IDLE_POLL_SECONDS)
+        self._collect_chunks()
+        await self.delete_queued()
+
     async def _journal_idle(self) -> None:
         """Wait until the journal is idle."""
         while not self._journal.core.is_idle:  # noqa: ASYNC110  (some milliseconds, once)
@@ -406,13 +436,16 @@ class VolumeMaintenance:
 
     async def clean_up_once(self) -> None:
         """Purge old versions, expire grants and views, and send due seals and deletions."""
-        owner, checkpointer, now = self._owner, self._checkpointer, self._services.clock.now()
         self._n_passes += 1
         try:
             await self._purge()
         finally:
             self._n_passes -= 1
         self.segments.wake_if_due()
+        self._collect_chunks()
+
+    def _collect_chunks(self) -> None:
+        owner, checkpointer, now = self._owner, self._checkpointer, self._services.clock.now()
         owner.end_idle_grants(now)
         self._state.expire_views(now)
         if not checkpointer.is_obsolete:
@@ -422,6 +455,8 @@ class VolumeMaintenance:
             seal_members(self._services, chunk, disks, self._record.epoch, length)
         for chunk, placement in self._state.chunks.take_dropped():
             self._garbage.add(chunk, placement.disks)
+            for packer in self.packers:
+                packer.padding_bytes.pop(chunk, None)
         self._send_deletions()
 
     def _send_deletions(self) -> None:

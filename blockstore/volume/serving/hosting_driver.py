@@ -36,7 +36,7 @@ from blockstore.errors import (
     kind_words,
 )
 from blockstore.ids import DiskId, NodeId, RequestId, SessionId, VolumeId
-from blockstore.metrics import Metric, gauge, with_labels
+from blockstore.metrics import Metric, counter, gauge, with_labels
 from blockstore.placement.fault_tolerance import DiskLocations
 from blockstore.runtime.handler_errors import fail_call
 from blockstore.runtime.interfaces import IncomingCall
@@ -204,6 +204,11 @@ class VolumeHost:
             "Number of owned volumes whose takeover has not started.",
             len(self._takeovers),
         )
+        yield counter(
+            "space_wait_seconds_total",
+            "Total time that writes to this node's volumes have waited for disks that are short of space.",
+            self._services.space.waited_seconds,
+        )
 
     def volumes_metrics(self) -> Iterator[Iterator[Metric]]:
         """Yield the metrics one volume at a time, because collecting all of them can be slow."""
@@ -288,6 +293,7 @@ class VolumeHost:
             nursery.start_soon(self._evict_blocks)
             nursery.start_soon(self._hibernation.run)
             nursery.start_soon(self._services.floors.run)
+            self._services.space.nursery = nursery
             nursery.start_soon(self._start_takeovers, nursery)
             while True:
                 revision = control.revision

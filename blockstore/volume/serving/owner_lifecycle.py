@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
+from functools import partial
 
 import trio
 
@@ -63,7 +64,7 @@ class VolumeOwner:
         self.wait = TakeoverWait(weak_callback(self._serve_waiting))
         if accepted is not None:
             self.wait.accepted, self.wait.credential = accepted.shortfall, accepted.credential
-        self._services = world
+        self._services, self._pressure = world, world.space.pressure
         self._session = SessionId(world.rng.getrandbits(63))
         self._control_record = ControlRecordWriter(world, record, self._session)
         self._is_remnant = is_deleted_parent(record)
@@ -124,7 +125,7 @@ class VolumeOwner:
 
     # --- requests
 
-    def handle(self, call: IncomingCall, message: VolumeCall) -> None:
+    def handle(self, call: IncomingCall, message: VolumeCall, has_space: bool = False) -> None:
         """Serve a call, queue it if it must wait, or fail it if the queue is full."""
         if self._is_remnant and not isinstance(message.op, DELETED_VOLUME_OPS):
             call.fail(NotFound(f"volume {self.record.volume}"))
@@ -140,6 +141,10 @@ class VolumeOwner:
             missing = ", which the available disks have lost" if self.wait.lacks_writes else ""
             call.fail(Busy(f"the volume waits for {awaited} to confirm its latest writes{missing}"))
         elif serving is not None and not serving.must_wait(message):
+            if self._pressure.short and not has_space:
+                on_admitted = partial(self._on_admitted, call, message)
+                if serving.space.hold(message, len(call.payload), on_admitted):
+                    return
             try:
                 serving.respond(call, message)
             except BlockStoreError as error:
@@ -149,6 +154,17 @@ class VolumeOwner:
             self._waiting_bytes += len(call.payload)
         else:
             call.fail(Busy("the node that serves the volume has too many queued requests"))
+
+    def _on_admitted(self, call: IncomingCall, message: VolumeCall, refusal: BlockStoreError | None) -> None:
+        """Serve or fail a write that has waited for space."""
+        if refusal is not None:
+            call.payload.release()
+            call.fail(refusal)
+            return
+        try:
+            self.handle(call, message, has_space=True)
+        except Exception as error:
+            fail_call(call, error)
 
     def _accept_loss(self, call: IncomingCall) -> None:
         """Let the waiting takeover continue without the silent members. This does not bind later owners."""

@@ -46,6 +46,7 @@ from blockstore.codec.messages import (
     FetchUsage,
     FindVersions,
     Grant,
+    Granted,
     HoldChanges,
     KeyHistory,
     ListChanges,
@@ -78,7 +79,7 @@ from blockstore.errors import (
     PreconditionFailed,
     first_copy_incomplete,
 )
-from blockstore.ids import NodeId, SessionId
+from blockstore.ids import ChunkId, NodeId, SessionId
 from blockstore.placement.policy import Policy
 from blockstore.runtime.cycles import weak_callback
 from blockstore.runtime.interfaces import IncomingCall
@@ -105,6 +106,7 @@ from blockstore.volume.maintenance.deleted_parent import remove_when_unneeded
 from blockstore.volume.maintenance.flatten import CloneFlattener
 from blockstore.volume.maintenance.packing_driver import ValuePacker
 from blockstore.volume.maintenance.parity_check import ParityCheckTask
+from blockstore.volume.maintenance.reclaiming import VolumeReclaimer
 from blockstore.volume.maintenance.repair import RepairDriver
 from blockstore.volume.maintenance.scheduled_snapshots import SnapshotScheduler
 from blockstore.volume.maintenance.tasks import VolumeMaintenance
@@ -125,6 +127,7 @@ from blockstore.volume.serving.published import at_published, reads_first_copy
 from blockstore.volume.serving.read_leases import CHANGES, ReadLeases
 from blockstore.volume.serving.requests import Write, depends_on_level, is_multipart_record, to_record
 from blockstore.volume.serving.settings import check_setting_change
+from blockstore.volume.serving.space_admission import SpaceAdmission
 from blockstore.volume.serving.stats import amplification_stats, clone_stats, state_stats
 from blockstore.volume.serving.submitter import RecordSubmitter, send_result
 from blockstore.volume.serving.watch_driver import WatchDriver
@@ -250,11 +253,15 @@ class VolumeService:
         if had_any:
             self.checkpointer.forget_runs()
         self.memory = OwnerMemory(tenure, self.journal, self.checkpointer)
-        self._packer = self._new_packer()
+        self.space = SpaceAdmission(tenure, self.journal)
+        self.checkpointer.wait_for_space = self.space.wait_to_merge
+        self._packer = self._new_packer(lambda: this.maintenance.may_continue_packing())
         self._flattening = CloneFlattener(tenure, self.checkpointer, weak_callback(self._new_packer))
         self.maintenance = VolumeMaintenance(
             tenure, self.journal, self.checkpointer, self._packer, self._flattening
         )
+        self._reclaimer = VolumeReclaimer(tenure, self.journal, self.maintenance, this)
+        self._nursery: trio.Nursery | None = None
         self._clones = CloneManager(tenure, self.checkpointer, self.maintenance.checkpoint, self.journal.wake)
         self.repair = RepairDriver(
             tenure, self.checkpointer, self.journal.abandon_chunk, leave_to, self._fork_rng()
@@ -285,6 +292,7 @@ class VolumeService:
             self._auditor.attach(nursery)
             self._lock_clock.nursery = nursery
             self._on_phase(self, self.activity.phase)
+            self._offer_reclaiming(nursery)
             # Reads need no open journal chunk, so they work even with too few members for one.
             self._serve_waiting()
             await nursery.start(self._take_first_inventory)
@@ -292,6 +300,7 @@ class VolumeService:
                 await upkeep.register_journal()
                 self._serve_waiting()
             self._guard.attach(nursery)
+            self._offer_reclaiming(nursery)
             nursery.start_soon(self.memory.run, upkeep.checkpoint)
             nursery.start_soon(self.activity.run_tasks)
             nursery.start_soon(self.activity.run_inspections)
@@ -307,6 +316,40 @@ class VolumeService:
         async with self._repair_lock:
             task_status.started()
             await self.repair.take_first_inventory()
+
+    # --- reclaiming
+
+    def _offer_reclaiming(self, nursery: trio.Nursery) -> None:
+        if not (self._services.is_read_only or self._control_record.holds_journal):
+            self._nursery = nursery
+            self._services.space.add(self.record.volume, self._reclaimer)
+
+    @property
+    def is_awake(self) -> bool:
+        return self.activity.phase is Phase.AWAKE
+
+    def start_awake(self, task: Callable[[], Awaitable[None]]) -> None:
+        """Wake the volume and start a task, unless the owner is stopping."""
+        if self._nursery is not None and self._nursery.child_tasks:
+            self.used_at = self._services.clock.now()
+            self.activity.wake()
+            self._nursery.start_soon(task)
+
+    def new_reclaiming_packer(self) -> ValuePacker:
+        this: VolumeService = weakref.proxy(self)
+        writer = self._new_writer(lambda finished, *_: this._grant_reclaiming(finished))
+        return ValuePacker(self._context, writer, lambda: not this._reclaimer.is_given_up, is_urgent=True)
+
+    async def _grant_reclaiming(self, finished: tuple[tuple[ChunkId, int], ...]) -> Granted:
+        assert self._reclaimer.target is not None
+        return await self._records.grant_at(finished, *self._reclaimer.target)
+
+    async def seal_chunks(self, chunks: list[ChunkId]) -> None:
+        await self.repair.seal_chunks(chunks)
+
+    def find_own_progress(self) -> float:
+        """Return when the journal or one of the owner's other writers last advanced."""
+        return max(self.journal.moved_at, *(writer.window.moved_at for writer in self._own_writers))
 
     # --- hibernation
 
@@ -341,6 +384,7 @@ class VolumeService:
             return (
                 self.activity.is_inspecting
                 or self.core.n_pending > 0
+                or self._reclaimer.running is not None
                 or not self.journal.core.is_idle
                 or any(
                     entry.purpose == DATA or (entry.purpose != JOURNAL and entry.session != own_session)
@@ -394,7 +438,8 @@ class VolumeService:
             on_result(error)
         for on_result in (*self._auditor.abandon_all(), *self._guard.abandon_all()):
             on_result(error)
-        self._lock_clock.nursery = None
+        self._nursery = self._lock_clock.nursery = None
+        self._services.space.remove(self.record.volume, self._reclaimer, error)
         for on_fetched in self._blocks.abandon_all():
             on_fetched(error)
         for call in self._watches.abandon_all():
@@ -429,6 +474,8 @@ class VolumeService:
             times.append(self.journal.moved_at)
             if isinstance(message.op, SnapshotClone):
                 times += [writer.window.moved_at for writer in self._own_writers]
+        elif self._services.space.is_holding((message.volume, message.request)):
+            times.append(self._services.space.pressure.find_progress())
         return max(times)
 
     def must_wait(self, message: VolumeCall) -> bool:
@@ -700,6 +747,6 @@ class VolumeService:
                 self.core,
                 totals,
                 self.checkpointer.written_bytes,
-                self._packer.moved_bytes,
+                sum(packer.moved_bytes for packer in self.maintenance.packers),
             ),
         }

@@ -8,11 +8,11 @@ import trio
 from blockstore.codec.files.journal_record import ChunkOpenedRecord, JournalRecord
 from blockstore.codec.files.run_file import Result
 from blockstore.codec.grant import grant_token
-from blockstore.codec.messages import Failed, Grant, Granted, VolumeCall
+from blockstore.codec.messages import Failed, Grant, Granted, Placement, VolumeCall
 from blockstore.config import CHUNK_BYTES_MAX, RESERVE_CHUNK_BYTES, RESERVE_RUN_BYTES
 from blockstore.control.transactions.deleted_parents import is_deleted_parent
 from blockstore.errors import BlockStoreError, QuorumLost, Unavailable
-from blockstore.ids import ChunkId, DiskId, RequestId
+from blockstore.ids import ChunkId, DiskId, MiB, RequestId
 from blockstore.placement.balance import local_replica_disks
 from blockstore.placement.policy import Policy
 from blockstore.runtime.deadlines import Deadline
@@ -26,6 +26,10 @@ from blockstore.volume.journal.writer_driver import JournalDriver, avoidable_slo
 from blockstore.volume.lsm.block_cache import HeldBlocks
 from blockstore.volume.lsm.sorted_run import BlocksMissing
 from blockstore.volume.maintenance.repair import find_disk_loads
+from blockstore.volume.serving.space_admission import avoid_blocked_disks
+
+SHORT_CHUNK_BYTES = 16 * MiB
+"""The capacity of a new fragment on a disk that is short of space. An open chunk pins its garbage."""
 
 
 class RecordSubmitter:
@@ -124,6 +128,23 @@ class RecordSubmitter:
         """Allocate a chunk to the owner for packed values."""
         return await self._grant_own(self._policy, PACKED, finished, avoid)
 
+    async def grant_at(
+        self, finished: tuple[tuple[ChunkId, int], ...], placement: Placement, needs_reserve: bool
+    ) -> Granted:
+        """Allocate a chunk for packed values on the disks whose workspace a pass has leased."""
+        if not self._services.live_disks().issuperset(filter(None, placement.disks)):
+            raise Unavailable("a disk went offline while its space was being reclaimed")
+        request, chunk = self._journal.core.own_request(), self._owner.allocator.next_chunk()
+        self._owner.finish_granted(request.session, finished)
+        capacity = min(
+            CHUNK_BYTES_MAX // placement.k, RESERVE_CHUNK_BYTES if needs_reserve else SHORT_CHUNK_BYTES
+        )
+        result = await self.applied(
+            request, ChunkOpenedRecord(request, request.number, chunk, placement, capacity, PACKED)
+        )
+        assert isinstance(result, Granted)
+        return result
+
     async def _grant_own(
         self,
         policy: Policy,
@@ -164,12 +185,19 @@ class RecordSubmitter:
         live -= avoidable_slow_disks(world, policy)
         groups = groups_for_new_chunk(world.control.views, policy, live)
         avoided = world.unhealthy_disks().union(avoid)
+        if short := world.space.pressure.short:
+            avoided |= avoid_blocked_disks(world, policy, live - avoided - owner.allocator.avoided(now), now)[
+                1
+            ]
         vital_bytes = RESERVE_RUN_BYTES if purpose == RUN else RESERVE_CHUNK_BYTES
         bytes_max = vital_bytes if uses_reserve else CHUNK_BYTES_MAX
         preferred = self._preferred_disks(policy, purpose)
-        return owner.build_open_record(
+        record = owner.build_open_record(
             policy, purpose, request, settled, groups, live, avoided, now, bytes_max, preferred
         )
+        if short.isdisjoint(record.placement.disks):
+            return record
+        return msgspec.structs.replace(record, capacity=min(record.capacity, SHORT_CHUNK_BYTES))
 
     def _preferred_disks(self, policy: Policy, purpose: str) -> frozenset[DiskId]:
         """Return the owner's disks if lookups will read the chunk: run blocks, or packed small values."""

@@ -271,7 +271,7 @@ class ClusterMonitor:
             disk
             for _, node in self._running()
             for disk, driver in node.disks.items()
-            if driver._slots.is_full
+            if driver._slots.is_full or driver.allocator.workspace.is_full
         }
         for _, owner in self._serving():
             world, policy = owner._services, owner.serving._policy

@@ -1,9 +1,13 @@
 """Simulated disks that fill up quickly, with the sizes that concern space scaled down by 64."""
 
+from unittest.mock import patch
+
 import trio
 
 from blockstore.ids import KiB, MiB
 from tests.support.simulation.bootstrap import DISK
+from tests.support.simulation.scenario import run
+from tests.support.simulator import disk_content
 
 SCALED = {
     "CHUNK_BYTES_MAX": MiB,
@@ -11,11 +15,20 @@ SCALED = {
     "SHARD_UNIT_BYTES": 16 * KiB,
     "DISK_RESERVE_BYTES_MIN": MiB,
     "LARGE_STEP_BYTES": 256 * KiB,
+    "GROWTH_STEPS": ((MiB, 64 * KiB),),
+    "LOG_STEP_BYTES": 4 * KiB,
+    "SHORT_CHUNK_BYTES": 256 * KiB,
     "N_RESERVED": 0,
     "CHANGED_BYTES_MIN": 0,
     "CAPACITY_CHECK_SECONDS": 1.0,
     "LOST_AFTER_SECONDS": 600.0,
 }
+
+
+def run_scaled(policy, n_nodes, script, **settings):
+    """Run a scenario with `SCALED`, on disks that allocate single pages."""
+    with patch.object(disk_content, "ALLOCATION_BYTES", disk_content.PAGE_BYTES):
+        run(policy, n_nodes, script, SCALED | settings)
 
 
 async def resize_disks(case, sizes):

@@ -19,7 +19,7 @@ async def test_checkpoint_chunk_names_full_disks(tmp_path: Path, monkeypatch: py
         assert service is not None
         disks = frozenset(disk.disk for disk in control.views.disks_of(control.me))
         with monkeypatch.context() as patch:
-            patch.setattr(JournalDriver, "_update_is_full", lambda _: None)
+            patch.setattr(JournalDriver, "update_is_full", lambda _: None)
             patch.setattr(type(control), "full_disks", lambda _: disks)
             with pytest.raises(BlockStoreError, match="No space left") as raised:
                 await service._records.grant_run((), (), 0.0)

@@ -55,12 +55,13 @@ ADMINS_AND_NODES = """
     SnapshotAlias ReviseSnapshots WriteMirroredVersions
 """
 NODES = """
-    Transact FetchControlSnapshot Fence SealFragment DeleteFragment ConfirmDisk RepairFragment
+    Transact FetchControlSnapshot Fence SealFragment DeleteFragment ConfirmDisk RepairFragment ExchangeSpace
     CompareFragments FetchDiskDependents ProbeNode FetchNodeDependents
 """
 RESPONSES = """
     Diagnosis VersionPage
     Ok Failed Hello Welcome FragmentSpec FragmentAppended FragmentData Fenced FragmentList ScrubProgress
+    SpaceStates
     FragmentComparison FragmentLocation WriteResponse Found LookupManyResponse KeyPage SnapshotRecord
     SnapshotRecords Granted VolumeStatsResponse ChangePage KeyVersions ChunkReports View Volumes
     TransactResponse JoinResponse ControlSnapshot Status Events Credentials Durability Vitals Schedules

@@ -110,7 +110,7 @@ PURE_MODULES = {
     """,
     "models": "*",
     "node": "scrub throttle",
-    "node/disk": "allocation fence fragment inventory latency recovery reserved_slots slots stats",
+    "node/disk": "allocation fence fragment inventory latency recovery reserved_slots slots stats workspace",
     "placement": "*",
     "runtime": "deadlines",
     "runtime/net": "call_table receive_gate",
@@ -118,7 +118,7 @@ PURE_MODULES = {
     "sync": "file_comparison synchronizer",
     "volume/chunks": """
         allocator chunk_map class_rules deletion_queue disk_selection entry fault_tolerance flatten_admission
-        floors indexes inventory open_groups rebalance repair space table table_snapshot
+        floors indexes inventory open_groups pressure rebalance repair space table table_snapshot victims
     """,
     "volume/journal": """
         audit_outbox checkpoint join marks numeric_fields owner quota roles segments sessions snapshot_notes

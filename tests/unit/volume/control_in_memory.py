@@ -16,6 +16,7 @@ from blockstore.errors import BlockStoreError, TransactionConflict
 from blockstore.ids import DiskId, NodeId, RequestId
 from blockstore.volume.chunks.floors_driver import FloorRecorder
 from blockstore.volume.chunks.node_services import OwnerServices
+from blockstore.volume.chunks.pressure_driver import SpaceCoordinator
 from tests.unit.control.cluster_state import ControlStateHarness
 
 ME = NodeId(1)
@@ -103,6 +104,7 @@ def world_of(control: FakeControlPlane, **parts: Any) -> OwnerServices:
     clock = SimpleNamespace(now=trio.current_time, wall=lambda: 0.0)
     rng = SimpleNamespace(getrandbits=lambda _: 5)
     blocks = SimpleNamespace(evict_obsolete=lambda: False)
+    parts.setdefault("space", SpaceCoordinator(ME, clock, None, None, frozenset))
     parts.setdefault("floors", FloorRecorder(control, clock))
     world = {"me": ME, "control": control, "clock": clock, "rng": rng, "blocks": blocks, **parts}
     return cast("OwnerServices", SimpleNamespace(**world))

@@ -66,7 +66,7 @@ def owner_context_of(
         SimpleNamespace(
             services=world, record=record(control), control_record=control_record_of(control), policy=policy,
             core=core,
-            state=state, is_quiet=lambda: True, no_space=no_space,
+            state=state, is_quiet=lambda: True, no_space=no_space, refuse_queued_write=no_space,
         ),
     )  # fmt: skip
 

@@ -13,6 +13,7 @@ from blockstore.control.health.findings import Concern, Finding, HealthCode, sev
 from blockstore.control.state.views import Views
 from blockstore.formatting import format_size
 from blockstore.ids import DiskId, NodeId
+from blockstore.placement.reserves import reserve_bytes, workspace_bytes
 
 DISK_MISSING = HealthCode("disk-missing", "disk", Concern.DISKS, headline="")
 DISK_LEAVING = HealthCode("disk-leaving", "disk", Concern.UPKEEP, headline="Disk {} is being removed.")
@@ -93,12 +94,14 @@ def is_near_reserve(disk: DiskRecord, used: int) -> bool:
 
 
 def _reserve_bytes(disk: DiskRecord) -> int:
-    return max(config.DISK_RESERVE_BYTES_MIN, disk.capacity // config.DISK_RESERVE_SHARE)
+    return reserve_bytes(disk.capacity) + workspace_bytes(disk.capacity)
 
 
 def describe_nearly_full(disk: DiskRecord, used: int) -> str:
     """Return the impact of a nearly full disk on writes."""
-    reserve = f"its last {format_size(_reserve_bytes(disk))} are reserved for deletes"
+    reserve = (
+        f"its last {format_size(_reserve_bytes(disk))} are reserved for deletes and for reclaiming space"
+    )
     if is_near_reserve(disk, used):
         return (
             f"Writes that need this disk may already fail with `NoSpace`, because {reserve}. Reads and "

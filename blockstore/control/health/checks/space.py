@@ -39,7 +39,7 @@ def check_free_space(views: Views, observed: ClusterObservation) -> Iterable[Fin
                     severity="warning",
                     what=f"Disk {disk} of node {node} is full.",
                     impact="Writes that need this disk fail. Reads and deletes still work.",
-                    recovery="Space is reclaimed once all data in a chunk has been deleted.",
+                    recovery="The space of deleted data is reclaimed, unless a snapshot keeps it.",
                     action="Add disks or nodes, or delete data.",
                 )
             elif record is not None and record.capacity and used >= config.DISK_NEARLY_FULL * record.capacity:
@@ -52,6 +52,6 @@ def check_free_space(views: Views, observed: ClusterObservation) -> Iterable[Fin
                     severity="warning",
                     what=f"Disk {disk} of node {node} is {100 * used // record.capacity} % full.",
                     impact=describe_nearly_full(record, used),
-                    recovery="The cluster cannot free space by itself.",
+                    recovery="The space of deleted and overwritten data is reclaimed when writes need it.",
                     action="Add disks or nodes, or delete data.",
                 )

@@ -1,0 +1,141 @@
+"""What the owners of one node do about short disks: which writes wait, and which pass runs next.
+
+This module is pure. Each disk's node decides about its own space (`node/disk/workspace.py`), and this node
+follows its responses. A pass takes its leases in the order of the disk IDs, so passes cannot deadlock. See
+docs/design/space.md.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from blockstore.codec.messages import SpaceOffer, SpaceState
+from blockstore.ids import DiskId
+from blockstore.volume.chunks.victims import ReclaimPlan
+
+STATE_FRESH_SECONDS = 0.25
+"""A write waits for the next exchange if the last response is this much older than the write."""
+
+
+class SpaceNeed(NamedTuple):
+    """The disks and the bytes per disk that a write needs."""
+
+    disks: Collection[DiskId]
+    n_bytes: int
+    is_refused: bool = False  # According to the heartbeats, it would fail with `NoSpace`.
+
+
+@dataclass(slots=True)
+class ReclaimPass:
+    number: int
+    plan: ReclaimPlan
+    is_running: bool = False
+    progress: float = 0.0
+
+
+class SpacePressure:
+    def __init__(self) -> None:
+        self.short = frozenset[DiskId]()
+        self.states: dict[DiskId, SpaceState] = {}
+        self.current: ReclaimPass | None = None
+        """The pass that runs or waits for its leases."""
+        self._heard_at: dict[DiskId, float] = {}
+        self._allowances: dict[DiskId, int] = {}
+        self._reclaimable = frozenset[DiskId]()
+        self._planned_at = -math.inf
+        self._n_passes = 0
+
+    def set_short(self, disks: frozenset[DiskId]) -> None:
+        for disk in self.short - disks:
+            self.states.pop(disk, None)
+            self._heard_at.pop(disk, None)
+        self.short = disks
+
+    def on_response(self, asked: Iterable[DiskId], states: Iterable[SpaceState], now: float) -> None:
+        """Adopt the result of an exchange. A disk without a state is unreachable, and delays no write."""
+        by_disk = {state.disk: state for state in states}
+        for disk in self.short.intersection(asked):
+            self._heard_at[disk] = now
+            if disk in by_disk:
+                self.states[disk], self._allowances[disk] = by_disk[disk], by_disk[disk].allowance_bytes
+            else:
+                self.states.pop(disk, None)
+
+    # --- writes
+
+    def is_blocked(self, disk: DiskId, since: float, full: Collection[DiskId] = ()) -> bool:
+        """Return True if a write that arrived at `since` must wait for a short disk."""
+        state = self.states.get(disk)
+        if state is None:
+            return disk not in self._heard_at
+        if self._heard_at[disk] < since - STATE_FRESH_SECONDS:
+            return True
+        if state.is_full:
+            return state.expects_reclaiming or disk in self._reclaimable
+        return disk in full or self._allowances[disk] <= 0
+
+    def try_admit(self, need: SpaceNeed, since: float, full: frozenset[DiskId]) -> bool:
+        """Charge a write and return True, unless it must wait. `full` is what the heartbeats report.
+
+        Placement avoids full disks, so only a write that would fail waits for them. It also waits for new
+        plans, because its client may just have deleted something.
+        """
+        disks = self.short.intersection(need.disks)
+        disks = disks & full if need.is_refused else disks - full
+        if need.is_refused and disks and self._planned_at < since:
+            return False
+        if any(self.is_blocked(disk, since, full) for disk in disks):
+            return False
+        for disk in disks & self.states.keys():
+            self._allowances[disk] -= need.n_bytes
+        return True
+
+    def find_progress(self) -> float:
+        """Return when a disk last confirmed that it is being reclaimed. A stalled pass makes no offer."""
+        times = (self._heard_at[disk] for disk, state in self.states.items() if state.expects_reclaiming)
+        return max(times, default=-math.inf)
+
+    # --- passes
+
+    def on_plans(self, plans: Sequence[ReclaimPlan], began: float) -> None:
+        """Adopt the plans of all volumes, and choose the cheapest one for the tightest disk."""
+        self._planned_at = began
+        unreachable = self._heard_at.keys() - self.states.keys()
+        plans = [plan for plan in plans if unreachable.isdisjoint(plan.leased_disks)]
+        self._reclaimable = frozenset(disk for plan in plans for disk in plan.source.disks)
+        current = self.current
+        if current is not None and current.is_running:
+            return
+        needy = (
+            state
+            for state in self.states.values()
+            if state.needs_reclaiming and state.disk in self._reclaimable
+        )
+        tightest = min(needy, key=lambda state: state.allowance_bytes, default=None)
+        if tightest is None or not self.short <= self._heard_at.keys():
+            self.current = None
+            return
+        best = min((plan for plan in plans if tightest.disk in plan.source.disks), key=lambda plan: plan.cost)
+        if current is None or current.plan.leased_disks != best.leased_disks:
+            self._n_passes += 1
+        self.current = ReclaimPass(self._n_passes, best)
+
+    def find_awaited_disk(self) -> DiskId | None:
+        """Return the first disk whose lease the current pass lacks."""
+        assert self.current is not None
+        leased = {disk for disk, state in self.states.items() if state.lease == self.current.number}
+        return min((self.current.plan.leased_disks & self.short) - leased, default=None)
+
+    def offer_for(self, disk: DiskId, *, is_writing: bool) -> SpaceOffer:
+        current = self.current
+        can_reclaim = disk in self._reclaimable or (current is not None and disk in current.plan.source.disks)
+        if current is not None and disk in current.plan.leased_disks:
+            plan, awaited = current.plan, self.find_awaited_disk()
+            if current.is_running or awaited is None or disk <= awaited:
+                # A pass that holds a lease goes first, because that disk is idle while it waits.
+                cost = plan.cost if disk == min(plan.leased_disks & self.short) else 0.0
+                return SpaceOffer(disk, True, is_writing, current.number, cost, plan.chunks, current.progress)
+        return SpaceOffer(disk, can_reclaim, is_writing)

@@ -1,0 +1,271 @@
+"""The driver of `pressure.py`: it talks to the nodes of short disks, holds writes and starts passes.
+
+All owners of a node share it. Its task exists only while some disk of the cluster is short of space.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple, Protocol
+
+import trio
+
+from blockstore.chunk.node_table import NodeTable
+from blockstore.codec.messages import ExchangeSpace, SpaceOffer, SpaceState, SpaceStates
+from blockstore.config import STALL_SECONDS_MAX
+from blockstore.errors import BlockStoreError, Busy
+from blockstore.ids import DiskId, MiB, NodeId, VolumeId
+from blockstore.runtime.deadlines import Attempt
+from blockstore.runtime.interfaces import Address, Clock, Network, RpcResponse
+from blockstore.volume.chunks.pressure import STATE_FRESH_SECONDS, SpaceNeed, SpacePressure
+from blockstore.volume.chunks.victims import ReclaimPlan
+
+URGENT_EXCHANGE_SECONDS = 0.02
+"""The interval between exchanges while writes wait or a pass runs. It grows beyond four nodes."""
+IDLE_EXCHANGE_SECONDS = 1.0
+EXCHANGE_SECONDS_MAX = 4.0
+REPLAN_SECONDS = 0.5
+VOLUMES_PER_STEP = 32
+WAITING_WRITES_MAX, WAITING_PAYLOAD_BYTES_MAX = 4_000, 32 * MiB
+"""The bytes are half of what a server accepts from one connection, so deletes still arrive."""
+WRITE_WAIT_SECONDS_MAX = 10.0
+"""A write is answered with `Busy` after this time, because its client may have given up."""
+
+OnAdmitted = Callable[[BlockStoreError | None], None]
+
+
+class Reclaimer(Protocol):
+    """The part of a volume's owner that reclaims space."""
+
+    async def make_plans(
+        self, short: frozenset[DiskId], states: Mapping[DiskId, SpaceState]
+    ) -> list[ReclaimPlan]: ...
+
+    def start(self, plan: ReclaimPlan, *, needs_reserve: bool) -> None: ...
+
+    def find_progress(self) -> tuple[float, float] | None:
+        """Return the finished fraction of the running pass and when it last advanced, or None."""
+        ...
+
+    def give_up(self) -> None:
+        """Stop the running pass as soon as possible, and plan no other until then."""
+        ...
+
+
+class _WaitingWrite(NamedTuple):
+    find_need: Callable[[float], SpaceNeed]
+    on_admitted: OnAdmitted
+    since: float
+    payload_bytes: int
+
+
+@dataclass(slots=True)
+class _PeerExchange:
+    offers: tuple[SpaceOffer, ...] = ()
+    sent_at: float = -math.inf
+    is_in_flight: bool = False
+
+
+class SpaceCoordinator:
+    def __init__(
+        self,
+        me: NodeId,
+        clock: Clock,
+        network: Network,
+        nodes: NodeTable,
+        full_disks: Callable[[], frozenset[DiskId]],
+    ) -> None:
+        self.pressure = SpacePressure()
+        self.nursery: trio.Nursery | None = None
+        self.waited_seconds = 0.0
+        self._me, self._clock, self._network, self._nodes = me, clock, network, nodes
+        self._full_disks = full_disks
+        self._volumes: dict[VolumeId, Reclaimer] = {}
+        self._waiting: dict[tuple[VolumeId, Hashable], _WaitingWrite] = {}  # In order of arrival.
+        self._waiting_bytes = 0
+        self._peers: dict[Address, _PeerExchange] = {}
+        self._changed = trio.Event()
+        self._is_running = False
+        self._plan_at = self._written_at = -math.inf
+
+    def set_short(self, disks: frozenset[DiskId]) -> None:
+        """Adopt the short disks from the heartbeats."""
+        if disks == self.pressure.short or self.nursery is None or not self.nursery.child_tasks:
+            return
+        self.pressure.set_short(disks)
+        self.plan_soon()
+        if not self._is_running:
+            self._is_running = True
+            self.nursery.start_soon(self._run)
+
+    def add(self, volume: VolumeId, reclaimer: Reclaimer) -> None:
+        self._volumes[volume] = reclaimer
+
+    def remove(self, volume: VolumeId, reclaimer: Reclaimer, error: BlockStoreError) -> None:
+        """Forget a volume whose owner has stopped, and fail its waiting writes."""
+        if self._volumes.get(volume) is reclaimer:
+            del self._volumes[volume]
+        for key in [key for key in self._waiting if key[0] == volume]:
+            self._end_wait(key, error)
+
+    def plan_soon(self) -> None:
+        self._plan_at = -math.inf
+        self._changed.set()
+
+    # --- writes
+
+    def hold(
+        self,
+        key: tuple[VolumeId, Hashable],
+        find_need: Callable[[float], SpaceNeed],
+        on_admitted: OnAdmitted,
+        payload_bytes: int = 0,
+    ) -> bool:
+        """Return False if a write may proceed now. Otherwise `on_admitted` gets None or an error later.
+
+        `find_need` takes the time of the write's arrival. A repeated write keeps its place in the queue.
+        """
+        now = self._note_writing()
+        if (earlier := self._waiting.get(key)) is not None:
+            self._waiting[key] = earlier._replace(on_admitted=on_admitted)
+            earlier.on_admitted(reclaiming_error())
+            return True
+        need = find_need(now)
+        if self.pressure.try_admit(need, now, self._full_disks()):
+            return False
+        if len(self._waiting) >= WAITING_WRITES_MAX or self._waiting_bytes >= WAITING_PAYLOAD_BYTES_MAX:
+            on_admitted(reclaiming_error())
+            return True
+        if need.is_refused:
+            self._plan_at = min(self._plan_at, now + URGENT_EXCHANGE_SECONDS)
+        if not self._waiting:
+            self._changed.set()
+        self._waiting[key] = _WaitingWrite(find_need, on_admitted, now, payload_bytes)
+        self._waiting_bytes += payload_bytes
+        return True
+
+    def is_holding(self, key: tuple[VolumeId, Hashable]) -> bool:
+        return key in self._waiting
+
+    def is_reclaiming(self, disks: Iterable[DiskId]) -> bool:
+        """Return True if one of the disks needs its workspace, so that other packing must pause."""
+        if not self.pressure.short:
+            return False
+        self._note_writing()
+        states = filter(None, map(self.pressure.states.get, disks))
+        return any(state.needs_reclaiming and state.expects_reclaiming for state in states)
+
+    def _note_writing(self) -> float:
+        now = self._clock.now()
+        if now - self._written_at > STATE_FRESH_SECONDS:
+            self._changed.set()
+        self._written_at = now
+        return now
+
+    def _admit_waiting(self) -> None:
+        now, full = self._clock.now(), self._full_disks()
+        for key, write in list(self._waiting.items()):
+            if self.pressure.try_admit(write.find_need(write.since), write.since, full):
+                self._end_wait(key, None)
+            elif now - write.since > WRITE_WAIT_SECONDS_MAX:
+                self._end_wait(key, reclaiming_error())
+
+    def _end_wait(self, key: tuple[VolumeId, Hashable], error: BlockStoreError | None) -> None:
+        write = self._waiting.pop(key)
+        self._waiting_bytes -= write.payload_bytes
+        self.waited_seconds += self._clock.now() - write.since
+        write.on_admitted(error)
+
+    # --- passes and exchanges
+
+    async def _run(self) -> None:
+        while self.pressure.short or self.pressure.current or self._waiting:
+            self._changed = trio.Event()
+            self._follow_pass()
+            if self._clock.now() >= self._plan_at:
+                await self._plan()
+            self._start_pass()
+            self._admit_waiting()
+            with trio.move_on_after(self._exchange()):
+                await self._changed.wait()
+        self._is_running = False
+
+    async def _plan(self) -> None:
+        began, plans = self._clock.now(), list[ReclaimPlan]()
+        self._plan_at = began + REPLAN_SECONDS
+        for n_asked, volume in enumerate(list(self._volumes), 1):
+            if volume in self._volumes:
+                plans += await self._volumes[volume].make_plans(self.pressure.short, self.pressure.states)
+            if not n_asked % VOLUMES_PER_STEP:
+                await trio.lowlevel.checkpoint()
+        self.pressure.on_plans(plans, began)
+
+    def _start_pass(self) -> None:
+        current = self.pressure.current
+        if current is not None and not current.is_running and self.pressure.find_awaited_disk() is None:
+            current.is_running = True
+            if (reclaimer := self._volumes.get(current.plan.chunks[0].volume)) is not None:
+                reclaimer.start(current.plan, needs_reserve=current.plan.needs_reserve(self.pressure.states))
+
+    def _follow_pass(self) -> None:
+        """Note the progress of the running pass, and release its leases if it has ended or stalled."""
+        current = self.pressure.current
+        if current is None or not current.is_running:
+            return
+        reclaimer = self._volumes.get(current.plan.chunks[0].volume)
+        if reclaimer is not None and (progress := reclaimer.find_progress()) is not None:
+            current.progress, moved_at = progress
+            if self._clock.now() - moved_at < STALL_SECONDS_MAX:
+                return
+            reclaimer.give_up()
+        self.pressure.current, self._plan_at = None, -math.inf
+
+    def _exchange(self) -> float:
+        """Send the exchanges that are due, and return the interval between them."""
+        now, pressure = self._clock.now(), self.pressure
+        is_writing = bool(self._waiting) or now - self._written_at <= STATE_FRESH_SECONDS
+        by_address: dict[Address, list[SpaceOffer]] = {}
+        for disk in sorted(pressure.short):
+            if (address := self._nodes.address_of_disk(disk)) is None:
+                pressure.on_response((disk,), (), now)
+            else:
+                by_address.setdefault(address, []).append(pressure.offer_for(disk, is_writing=is_writing))
+        interval = STATE_FRESH_SECONDS / 2 if is_writing else IDLE_EXCHANGE_SECONDS
+        if self._waiting or pressure.current:
+            interval = URGENT_EXCHANGE_SECONDS * max(1, len(by_address) / 4)
+        self._peers = {address: self._peers.get(address) or _PeerExchange() for address in by_address}
+        for address, offers in by_address.items():
+            peer = self._peers[address]
+            # Without a fresh state, a plan that does not fit would never be reconsidered.
+            is_due = now - peer.sent_at >= 0.9 * interval and bool(self._volumes or self._waiting)
+            if not peer.is_in_flight and (is_due or _terms_of(offers) != _terms_of(peer.offers)):
+                peer.offers, peer.sent_at, peer.is_in_flight = tuple(offers), now, True
+                attempt = Attempt(now, math.inf, EXCHANGE_SECONDS_MAX, EXCHANGE_SECONDS_MAX)
+                message = ExchangeSpace(self._me, peer.offers)
+                self._network.channel(address).post(message, (), attempt, partial(self._on_response, peer))
+        return interval
+
+    def _on_response(self, peer: _PeerExchange, outcome: RpcResponse | BlockStoreError) -> None:
+        states: tuple[SpaceState, ...] = ()
+        if isinstance(outcome, RpcResponse):
+            outcome.payload.release()
+            states = outcome.message.states if isinstance(outcome.message, SpaceStates) else ()
+        for state in states:
+            known = self.pressure.states.get(state.disk)
+            if known is None or known.needs_reclaiming != state.needs_reclaiming:
+                self.plan_soon()
+        peer.is_in_flight = False
+        self.pressure.on_response((offer.disk for offer in peer.offers), states, self._clock.now())
+        self._changed.set()
+
+
+def _terms_of(offers: Iterable[SpaceOffer]) -> list[tuple[DiskId, bool, int]]:
+    """Return the fields whose changes are sent immediately."""
+    return [(offer.disk, offer.can_reclaim, offer.lease) for offer in offers]
+
+
+def reclaiming_error() -> Busy:
+    return Busy("the store is reclaiming space")

@@ -1,0 +1,139 @@
+"""The choice of the chunks that a volume reclaims when disks are short of space. This module is pure.
+
+The emptiest chunks go first (greedy cleaning: Rosenblum and Ousterhout, "The Design and Implementation of a
+Log-Structured File System", 1992). Their values stay on the same disks if possible, so that each disk gets
+its workspace back. A plan only proposes work: the owner's usual rules decide which chunks are dropped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from enum import Enum, auto
+from typing import NamedTuple
+
+from blockstore.codec.messages import Placement, SpaceState
+from blockstore.config import CHUNK_BYTES_MAX
+from blockstore.ids import ChunkId, DiskId
+from blockstore.placement.policy import Policy
+from blockstore.volume.chunks.disk_selection import NO_DISK
+from blockstore.volume.chunks.entry import ChunkEntry
+
+LIVE_SHARE_MAX = 15 / 16
+"""Fuller chunks are never emptied, which limits the write amplification to 16."""
+GAIN_SHARE_MIN, GAIN_SHARE_ENOUGH = 1 / 64, 1 / 8
+"""The fraction of a full chunk that a pass must free, and that beyond which it takes no further victim."""
+UNPIN_SHARE = 1 / 16
+"""Sealing a chunk or writing a checkpoint counts like copying this fraction of a full chunk."""
+
+
+class ReclaimStep(Enum):
+    DELETE = auto()
+    MOVE = auto()
+    UNPIN = auto()  # The chunks are open or part of the journal. A later pass can reclaim them.
+
+
+class Victim(NamedTuple):
+    """A chunk that is worth emptying. The sizes are per fragment."""
+
+    cost: float  # Bytes written per byte freed, on all disks together.
+    chunk: ChunkId
+    step: ReclaimStep
+    freed_bytes: int
+    written_bytes: int
+
+
+class ReclaimPlan(NamedTuple):
+    cost: float
+    step: ReclaimStep
+    chunks: tuple[ChunkId, ...]
+    source: Placement
+    target: Placement
+    written_bytes: int
+
+    @property
+    def leased_disks(self) -> frozenset[DiskId]:
+        """The disks whose workspace the pass needs if they are short."""
+        return frozenset(self.source.disks + self.target.disks if self.step is ReclaimStep.MOVE else ())
+
+    def needs_reserve(self, states: Mapping[DiskId, SpaceState]) -> bool:
+        return any(
+            self.written_bytes > states[disk].free_bytes for disk in self.target.disks if disk in states
+        )
+
+
+def assess(
+    chunk: ChunkId, entry: ChunkEntry, policy: Policy, padding_bytes: int, *, is_pinned: bool
+) -> Victim | None:
+    """Return the chunk as a victim, or None. Padding counts as live, because a pass would write it again."""
+    freed = entry.data_bytes // entry.placement.k
+    written = -(-(entry.live_bytes + padding_bytes) // policy.k) if entry.live_bytes > 0 else 0
+    ratio = policy.n / len(entry.placement.disks)
+    if written * ratio >= LIVE_SHARE_MAX * freed:
+        return None
+    step = ReclaimStep.UNPIN if is_pinned else ReclaimStep.MOVE if written else ReclaimStep.DELETE
+    effort = written + is_pinned * UNPIN_SHARE * CHUNK_BYTES_MAX / policy.k
+    return Victim(effort * ratio / freed, chunk, step, freed, written)
+
+
+def choose_target(
+    source: Placement,
+    policy: Policy,
+    groups: Sequence[tuple[DiskId, ...]],
+    usable: frozenset[DiskId],
+    unhealthy: Collection[DiskId],
+) -> Placement | None:
+    """Return the most redundant placement that is closest to `source`, or None without a write set."""
+    healthy, own = usable.difference(unhealthy), usable.intersection(source.disks)
+    if (source.k, source.m) == (policy.k, policy.m):
+        if healthy.issuperset(source.disks):
+            return source
+        groups = (source.disks, *groups)
+    best = max(
+        groups,
+        key=lambda group: [len(disks.intersection(group)) for disks in (usable, healthy, own)],
+        default=(),
+    )
+    if len(usable.intersection(best)) < policy.min_write:
+        return None
+    return Placement(policy.k, policy.m, tuple(disk if disk in usable else NO_DISK for disk in best))
+
+
+def plan_pass(
+    victims: Sequence[Victim], source: Placement, target: Placement, states: Mapping[DiskId, SpaceState]
+) -> ReclaimPlan | None:
+    """Return the cheapest pass over chunks of one placement that fits the disks and is worthwhile."""
+    plans: list[ReclaimPlan] = []
+    for step in ReclaimStep:
+        chosen: list[Victim] = []
+        freed = written = 0
+        gain = 0.0
+        for victim in sorted(victim for victim in victims if victim.step is step):
+            if victim.written_bytes:
+                if gain >= GAIN_SHARE_ENOUGH or freed + victim.freed_bytes > CHUNK_BYTES_MAX:
+                    break
+                if not _fits(
+                    source, freed + victim.freed_bytes, target, written + victim.written_bytes, states
+                ):
+                    continue
+            chosen.append(victim)
+            freed, written = freed + victim.freed_bytes, written + victim.written_bytes
+            gain = (freed - written * len(target.disks) / len(source.disks)) * source.k / CHUNK_BYTES_MAX
+        if gain >= GAIN_SHARE_MIN:
+            cost = sum(victim.cost * victim.freed_bytes for victim in chosen) / freed
+            plans.append(
+                ReclaimPlan(cost, step, tuple(each.chunk for each in chosen), source, target, written)
+            )
+    return min(plans, key=lambda plan: plan.cost, default=None)
+
+
+def _fits(
+    source: Placement, freed: int, target: Placement, written: int, states: Mapping[DiskId, SpaceState]
+) -> bool:
+    """Return True if the pass can finish, and leaves each disk that loses space able to empty a chunk."""
+    for state in filter(None, map(states.get, target.disks)):
+        lost = written - (freed if state.disk in source.disks else 0)
+        if written + CHUNK_BYTES_MAX // 32 > state.free_bytes + state.reserve_bytes:
+            return False
+        if lost > 0 and state.free_bytes - lost < CHUNK_BYTES_MAX // target.k:
+            return False
+    return True

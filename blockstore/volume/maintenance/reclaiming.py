@@ -1,0 +1,215 @@
+"""The driver that plans and runs one volume's passes when disks are short of space.
+
+`chunks/victims.py` chooses the chunks, and the node's `SpaceCoordinator` decides when a pass runs. A pass
+consists of ordinary seals, checkpoints, moves and drops, so a crash at any point needs no special recovery.
+"""
+
+from __future__ import annotations
+
+import heapq
+import logging
+import math
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Protocol
+
+from blockstore.codec.messages import Placement, SpaceState
+from blockstore.errors import BlockStoreError
+from blockstore.ids import ChunkId, DiskId
+from blockstore.runtime.loop.slices import for_each_slice, run_sliced
+from blockstore.volume.chunks.entry import DATA, JOURNAL, OPEN, PACKED
+from blockstore.volume.chunks.open_groups import groups_for_new_chunk
+from blockstore.volume.chunks.victims import (
+    ReclaimPlan,
+    ReclaimStep,
+    Victim,
+    assess,
+    choose_target,
+    plan_pass,
+)
+from blockstore.volume.journal.control_record import Deposed
+from blockstore.volume.journal.owner_context import OwnerContext
+from blockstore.volume.journal.writer_driver import JournalDriver
+from blockstore.volume.maintenance.packing_driver import ValuePacker
+from blockstore.volume.maintenance.tasks import VolumeMaintenance
+
+log = logging.getLogger("blockstore.volume")
+
+SHORTLIST_CHUNKS, SHORTLIST_CHUNKS_PER_GROUP_MIN = 512, 8
+RANKING_SECONDS_PER_CHUNK = 5e-5
+"""The minimum pause between two rankings of a chunk table, which is about 20 times their duration."""
+RANKING_SECONDS_MAX = 30.0
+FAILED_VICTIM_SECONDS = 60.0
+"""How long a chunk is skipped after a pass could not reclaim it, for example because it is unreadable."""
+FAILED_PASSES_MAX, FAILED_PASSES_SECONDS = 8, 10.0
+"""After this many failures in a row, no offer is made for this long, so that no write waits forever."""
+
+
+class ReclaimingHost(Protocol):
+    """The parts of a volume's service that its passes need."""
+
+    @property
+    def is_awake(self) -> bool: ...
+
+    def start_awake(self, task: Callable[[], Awaitable[None]]) -> None: ...
+
+    def new_reclaiming_packer(self) -> ValuePacker: ...
+
+    async def seal_chunks(self, chunks: list[ChunkId]) -> None: ...
+
+    def find_own_progress(self) -> float: ...
+
+
+class VolumeReclaimer:
+    def __init__(
+        self,
+        context: OwnerContext,
+        journal: JournalDriver,
+        maintenance: VolumeMaintenance,
+        host: ReclaimingHost,
+    ) -> None:
+        self.running: ReclaimPlan | None = None
+        self.is_given_up = False
+        self.target: tuple[Placement, bool] | None = None
+        """The placement of the packer's chunks, and whether they use the reserve."""
+        self.packer: ValuePacker | None = None
+        self._context, self._journal, self._maintenance, self._host = context, journal, maintenance, host
+        self._services, self._table = context.services, context.state.chunks
+        self._shortlist: list[ChunkId] = []
+        self._ranked_for: object = None
+        self._ranked_at = self._began = self._paused_until = -math.inf
+        self._n_failures = 0
+        self._skipped_until: dict[ChunkId, float] = {}
+        self._is_moving = False
+        self._progress = 0.0
+
+    # --- planning
+
+    async def make_plans(
+        self, short: frozenset[DiskId], states: Mapping[DiskId, SpaceState]
+    ) -> list[ReclaimPlan]:
+        """Return the best pass for each placement with a short disk."""
+        if self.is_given_up or self._services.clock.now() < self._paused_until:
+            return []
+        try:
+            await self._rank_if_due(short)
+            by_source = self._find_victims(self._shortlist) if self._shortlist else {}
+        except Deposed:
+            return []
+        plans = (
+            plan_pass(victims, source, target, states)
+            for source, victims in by_source.items()
+            if (target := self._choose_target(source)) is not None
+        )
+        return [plan for plan in plans if plan is not None]
+
+    async def _rank_if_due(self, short: frozenset[DiskId]) -> None:
+        """Put the best victims of each placement on the shortlist."""
+        now, is_awake = self._services.clock.now(), self._host.is_awake
+        basis, age = (short, self._context.state.sequence, is_awake), now - self._ranked_at
+        is_outdated = is_awake or basis != self._ranked_for or age > RANKING_SECONDS_MAX
+        if not is_outdated or age < RANKING_SECONDS_PER_CHUNK * (len(self._table) - SHORTLIST_CHUNKS):
+            return
+        self._ranked_for, self._ranked_at = basis, now
+        self._skipped_until = {chunk: until for chunk, until in self._skipped_until.items() if until > now}
+        best = {each: list[Victim]() for each in self._table.in_use if not short.isdisjoint(each.disks)}
+        n_max = max(SHORTLIST_CHUNKS_PER_GROUP_MIN, SHORTLIST_CHUNKS // max(1, len(best)))
+
+        def rank(chunks: list[ChunkId]) -> None:
+            for source, victims in self._find_victims(chunks).items():
+                if source in best:
+                    best[source] = heapq.nsmallest(n_max, best[source] + victims)
+
+        await run_sliced(for_each_slice(self._table.walk() if best else (), rank))
+        self._shortlist = [victim.chunk for victim in heapq.merge(*best.values())]
+
+    def _find_victims(self, chunks: list[ChunkId]) -> dict[Placement, list[Victim]]:
+        """Return those of the chunks that can be reclaimed now or once they are unpinned, by placement."""
+        context, victims = self._context, dict[Placement, list[Victim]]()
+        is_settled = context.core.settled_predicate(self._services.clock.now())
+        journal = context.control_record.journal_chunks()
+        padding = {} if self.packer is None else self.packer.padding_bytes
+        for chunk in chunks:
+            entry = self._table.find(chunk)
+            if entry is None or entry.opened <= self._table.retained_through or chunk in self._skipped_until:
+                continue
+            if entry.purpose == DATA and not (entry.is_fully_claimed or is_settled(chunk, entry.session)):
+                continue
+            is_pinned = entry.length == OPEN or chunk in journal
+            if victim := assess(chunk, entry, context.policy, padding.get(chunk, 0), is_pinned=is_pinned):
+                victims.setdefault(entry.placement, []).append(victim)
+        return victims
+
+    def _choose_target(self, source: Placement) -> Placement | None:
+        world, policy = self._services, self._context.policy
+        of_class = {disk.disk for disk in world.control.views.disks() if disk.disk_class == policy.disk_class}
+        usable = (world.live_disks() & of_class) - world.full_disks().difference(source.disks)
+        groups = groups_for_new_chunk(world.control.views, policy, usable)
+        return choose_target(source, policy, groups, usable, world.unhealthy_disks())
+
+    # --- passes
+
+    def start(self, plan: ReclaimPlan, *, needs_reserve: bool) -> None:
+        self.running, self._began, self._progress = plan, self._services.clock.now(), 0.0
+        self._host.start_awake(lambda: self._run(plan, needs_reserve=needs_reserve))
+
+    def find_progress(self) -> tuple[float, float] | None:
+        if self.running is None:
+            return None
+        if not self._is_moving or self.packer is None:
+            return self._progress, max(self._began, self._host.find_own_progress())
+        live_bytes = self.running.written_bytes * self.running.target.k
+        return min(1.0, self.packer.pass_bytes / live_bytes), max(self._began, self.packer.moved_at)
+
+    def give_up(self) -> None:
+        self.is_given_up = True
+
+    async def _run(self, plan: ReclaimPlan, *, needs_reserve: bool) -> None:
+        try:
+            if plan.step is ReclaimStep.UNPIN:
+                await self._unpin(plan.chunks)
+            elif plan.step is ReclaimStep.MOVE:
+                await self._move(plan, needs_reserve=needs_reserve)
+            await self._maintenance.release_dead_chunks()
+        except BlockStoreError as error:
+            log.warning("reclaiming_failed volume=%d why=%s", self._context.record.volume, error)
+        finally:
+            self.running, self.is_given_up, self._is_moving = None, False, False
+            self._services.space.plan_soon()
+        self._skip_unchanged(plan)
+
+    def _skip_unchanged(self, plan: ReclaimPlan) -> None:
+        """Skip the victims of a finished pass that still need the same step."""
+        now, remaining = self._services.clock.now(), self._find_victims(list(plan.chunks)).values()
+        failed = [victim.chunk for victims in remaining for victim in victims if victim.step is plan.step]
+        self._skipped_until |= dict.fromkeys(failed, now + FAILED_VICTIM_SECONDS)
+        self._n_failures = self._n_failures + 1 if len(failed) == len(plan.chunks) else 0
+        if self._n_failures == FAILED_PASSES_MAX:
+            self._n_failures, self._paused_until = 0, now + FAILED_PASSES_SECONDS
+
+    async def _move(self, plan: ReclaimPlan, *, needs_reserve: bool) -> None:
+        if self.packer is None:
+            self.packer = self._host.new_reclaiming_packer()
+            self._maintenance.packers.append(self.packer)
+        if self.target != (plan.target, needs_reserve):
+            self.target = plan.target, needs_reserve
+            self._maintenance.seal_packed(self.packer)
+        self._is_moving = True
+        await self.packer.empty(frozenset(plan.chunks), self._shortlist)
+        self._is_moving, self._progress = False, float(not self.packer.has_live_bytes(plan.chunks))
+
+    async def _unpin(self, chunks: tuple[ChunkId, ...]) -> None:
+        """Seal the chunks that are open, and let a checkpoint release those of the journal."""
+        purposes = {
+            chunk: entry.purpose for chunk in chunks if (entry := self._table.find(chunk)) is not None
+        }
+        if PACKED in purposes.values():
+            for packer in self._maintenance.packers:
+                self._maintenance.seal_packed(packer)
+        if granted := [chunk for chunk, purpose in purposes.items() if purpose == DATA]:
+            await self._host.seal_chunks(granted)
+        if JOURNAL in purposes.values():
+            for chunk in chunks:
+                self._journal.abandon_chunk(chunk)
+            # A checkpoint releases only the chunks before the last applied record.
+            await self._context.commit(self._context.control_record.note())
+            await self._maintenance.checkpoint_urgently()

@@ -1,0 +1,103 @@
+"""The space that a volume's writes need, for which they wait while disks are short (`chunks/pressure.py`)."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from functools import partial
+
+import trio
+
+from blockstore.codec.messages import ChangeKeys, Grant, KeyMutation, KeyWrite, Put, VolumeCall, WriteMany
+from blockstore.config import APPEND_BYTES_MAX
+from blockstore.ids import ChunkId, DiskId
+from blockstore.placement.policy import Policy
+from blockstore.volume.chunks.entry import RUN
+from blockstore.volume.chunks.node_services import OwnerServices
+from blockstore.volume.chunks.open_groups import groups_for_new_chunk
+from blockstore.volume.chunks.pressure import SpaceNeed
+from blockstore.volume.chunks.pressure_driver import OnAdmitted
+from blockstore.volume.journal.owner_context import OwnerContext
+from blockstore.volume.journal.writer import RECORD_BYTES
+from blockstore.volume.journal.writer_driver import JournalDriver, is_full
+
+
+class SpaceAdmission:
+    def __init__(self, context: OwnerContext, journal: JournalDriver) -> None:
+        self._context, self._journal, self._services = context, journal, context.services
+
+    def hold(self, message: VolumeCall, payload_bytes: int, on_admitted: OnAdmitted) -> bool:
+        """Return True if the request waits for space. One that adds no data, such as a delete, never does."""
+        core, request = self._context.core, message.request
+        if isinstance(message.op, Grant):
+            find_need = self._find_grant_need
+        elif values := _values_of(message.op):
+            # Extents are on the disks already, but their commit paces the client's next value.
+            extents = [extent for value in values for extent in value.extents]
+            n_bytes = (
+                payload_bytes
+                + RECORD_BYTES * len(values)
+                + sum(part.length for part in extents) // self._context.policy.k
+            )
+            find_need = partial(self._find_write_need, {extent.chunk for extent in extents}, n_bytes)
+        else:
+            return False
+        if core.is_pending(request) or core.state.sessions.find(request) is not None:
+            return False
+        core.keep_alive(request.session, self._services.clock.now())
+        return self._services.space.hold((message.volume, request), find_need, on_admitted, payload_bytes)
+
+    async def wait_to_merge(self, n_bytes: int) -> None:
+        """Wait until a merge of runs may write `n_bytes`, or for as long as a client's write would."""
+        space = self._services.space
+        if space.pressure.short:
+            ended, chunks = trio.Event(), [chunk for chunk, _ in self._context.state.chunks.open_chunks(RUN)]
+            need = SpaceNeed(self._disks_of(chunks), n_bytes)
+            if space.hold((self._context.record.volume, ended), lambda _: need, lambda _: ended.set()):
+                await ended.wait()
+
+    def _disks_of(self, chunks: Collection[ChunkId]) -> list[DiskId]:
+        placements = filter(None, map(self._context.state.chunks.find_placement, chunks))
+        return [disk for placement in placements for disk in placement.disks]
+
+    def _find_write_need(self, chunks: Collection[ChunkId], n_bytes: int, since: float) -> SpaceNeed:
+        if self._is_journal_full():
+            return SpaceNeed(self._services.space.pressure.short, 0, is_refused=True)
+        writer = self._journal.core.writer
+        return SpaceNeed(
+            self._disks_of(chunks) if chunks or writer is None else writer.placement.disks, n_bytes
+        )
+
+    def _find_grant_need(self, since: float) -> SpaceNeed:
+        world, policy = self._services, self._context.policy
+        if self._is_journal_full() or is_full(world, policy):
+            return SpaceNeed(world.space.pressure.short, 0, is_refused=True)
+        group, _ = avoid_blocked_disks(world, policy, world.live_disks() - world.full_disks(), since)
+        return SpaceNeed(group, APPEND_BYTES_MAX)
+
+    def _is_journal_full(self) -> bool:
+        if self._journal.is_full:
+            self._journal.update_is_full()
+        return self._journal.is_full
+
+
+def avoid_blocked_disks(
+    world: OwnerServices, policy: Policy, usable: frozenset[DiskId], since: float
+) -> tuple[tuple[DiskId, ...], frozenset[DiskId]]:
+    """Return a most complete group with the fewest disks that lack headroom, and the other such disks."""
+    pressure = world.space.pressure
+    blocked = frozenset(disk for disk in pressure.short & usable if pressure.is_blocked(disk, since))
+    group = max(
+        groups_for_new_chunk(world.control.views, policy, usable),
+        key=lambda group: (len(usable.intersection(group)), -len(blocked.intersection(group))),
+        default=(),
+    )
+    return group, blocked.difference(group)
+
+
+def _values_of(op: object) -> Sequence[Put | KeyWrite | KeyMutation]:
+    """Return the values for which `adds_data` holds for the request's record."""
+    if isinstance(op, WriteMany):
+        return [change for change in op.changes if change.size]
+    if isinstance(op, ChangeKeys):
+        return [mutation for mutation in op.mutations if mutation.size]
+    return (op,) if isinstance(op, Put) else ()
