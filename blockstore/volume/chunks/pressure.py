@@ -42,6 +42,8 @@ class SpacePressure:
         self.states: dict[DiskId, SpaceState] = {}
         self.current: ReclaimPass | None = None
         """The pass that runs or waits for its leases."""
+        self.has_unknown_garbage = False
+        """Whether volumes cannot make plans yet, because they are being taken over."""
         self._heard_at: dict[DiskId, float] = {}
         self._allowances: dict[DiskId, int] = {}
         self._reclaimable = frozenset[DiskId]()
@@ -73,9 +75,11 @@ class SpacePressure:
             return disk not in self._heard_at
         if self._heard_at[disk] < since - STATE_FRESH_SECONDS:
             return True
+        if state.is_full != (disk in full):
+            return True  # Placement and refusals follow the heartbeats, which will agree shortly.
         if state.is_full:
             return state.expects_reclaiming or disk in self._reclaimable
-        return disk in full or self._allowances[disk] <= 0
+        return self._allowances[disk] <= 0
 
     def try_admit(self, need: SpaceNeed, since: float, full: frozenset[DiskId]) -> bool:
         """Charge a write and return True, unless it must wait. `full` is what the heartbeats report.
@@ -138,4 +142,4 @@ class SpacePressure:
                 # A pass that holds a lease goes first, because that disk is idle while it waits.
                 cost = plan.cost if disk == min(plan.leased_disks & self.short) else 0.0
                 return SpaceOffer(disk, True, is_writing, current.number, cost, plan.chunks, current.progress)
-        return SpaceOffer(disk, can_reclaim, is_writing)
+        return SpaceOffer(disk, can_reclaim or self.has_unknown_garbage, is_writing)

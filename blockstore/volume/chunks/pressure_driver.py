@@ -9,6 +9,7 @@ import math
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
+from itertools import takewhile
 from typing import NamedTuple, Protocol
 
 import trio
@@ -28,6 +29,8 @@ URGENT_EXCHANGE_SECONDS = 0.02
 IDLE_EXCHANGE_SECONDS = 1.0
 EXCHANGE_SECONDS_MAX = 4.0
 REPLAN_SECONDS = 0.5
+TAKEOVER_OFFER_SECONDS = 1.0, 60.0
+"""Pending takeovers count as an offer after the first time, until none has ended for the second."""
 VOLUMES_PER_STEP = 32
 WAITING_WRITES_MAX, WAITING_PAYLOAD_BYTES_MAX = 4_000, 32 * MiB
 """The bytes are half of what a server accepts from one connection, so deletes still arrive."""
@@ -60,6 +63,7 @@ class _WaitingWrite(NamedTuple):
     on_admitted: OnAdmitted
     since: float
     payload_bytes: int
+    changed: frozenset[bytes]
 
 
 @dataclass(slots=True)
@@ -79,7 +83,9 @@ class SpaceCoordinator:
         full_disks: Callable[[], frozenset[DiskId]],
     ) -> None:
         self.pressure = SpacePressure()
-        self.nursery: trio.Nursery | None = None
+        self._nursery: trio.Nursery | None = None
+        self._count_takeovers: Callable[[], int] = int
+        self._takeovers_since, self._added_at = math.inf, -math.inf
         self.waited_seconds = 0.0
         self._me, self._clock, self._network, self._nodes = me, clock, network, nodes
         self._full_disks = full_disks
@@ -91,18 +97,26 @@ class SpaceCoordinator:
         self._is_running = False
         self._plan_at = self._written_at = -math.inf
 
+    def attach(self, nursery: trio.Nursery, count_takeovers: Callable[[], int]) -> None:
+        """Run in `nursery` from now on. `count_takeovers` returns how many volumes will soon be added."""
+        self._nursery, self._count_takeovers = nursery, count_takeovers
+        self._start_if_needed()
+
     def set_short(self, disks: frozenset[DiskId]) -> None:
         """Adopt the short disks from the heartbeats."""
-        if disks == self.pressure.short or self.nursery is None or not self.nursery.child_tasks:
-            return
-        self.pressure.set_short(disks)
-        self.plan_soon()
-        if not self._is_running:
+        if disks != self.pressure.short:
+            self.pressure.set_short(disks)
+            self.plan_soon()
+            self._start_if_needed()
+
+    def _start_if_needed(self) -> None:
+        nursery = self._nursery  # Without children, it has been closed.
+        if self.pressure.short and not self._is_running and nursery is not None and nursery.child_tasks:
             self._is_running = True
-            self.nursery.start_soon(self._run)
+            nursery.start_soon(self._run)
 
     def add(self, volume: VolumeId, reclaimer: Reclaimer) -> None:
-        self._volumes[volume] = reclaimer
+        self._volumes[volume], self._added_at = reclaimer, self._clock.now()
 
     def remove(self, volume: VolumeId, reclaimer: Reclaimer, error: BlockStoreError) -> None:
         """Forget a volume whose owner has stopped, and fail its waiting writes."""
@@ -123,10 +137,12 @@ class SpaceCoordinator:
         find_need: Callable[[float], SpaceNeed],
         on_admitted: OnAdmitted,
         payload_bytes: int = 0,
+        changed: frozenset[bytes] = frozenset(),
     ) -> bool:
         """Return False if a write may proceed now. Otherwise `on_admitted` gets None or an error later.
 
         `find_need` takes the time of the write's arrival. A repeated write keeps its place in the queue.
+        `changed` holds its index keys.
         """
         now = self._note_writing()
         if (earlier := self._waiting.get(key)) is not None:
@@ -135,6 +151,7 @@ class SpaceCoordinator:
             return True
         need = find_need(now)
         if self.pressure.try_admit(need, now, self._full_disks()):
+            self.overtake(key, changed)
             return False
         if len(self._waiting) >= WAITING_WRITES_MAX or self._waiting_bytes >= WAITING_PAYLOAD_BYTES_MAX:
             on_admitted(reclaiming_error())
@@ -143,9 +160,19 @@ class SpaceCoordinator:
             self._plan_at = min(self._plan_at, now + URGENT_EXCHANGE_SECONDS)
         if not self._waiting:
             self._changed.set()
-        self._waiting[key] = _WaitingWrite(find_need, on_admitted, now, payload_bytes)
+        self._waiting[key] = _WaitingWrite(find_need, on_admitted, now, payload_bytes, changed)
         self._waiting_bytes += payload_bytes
         return True
+
+    def overtake(self, key: tuple[VolumeId, Hashable], changed: frozenset[bytes] | None) -> None:
+        """Refuse the earlier writes to the index keys that a request changes, or to any if those are unknown.
+
+        A write that its client has given up must not undo a later one. A client that still waits retries.
+        """
+        for earlier in list(takewhile(key.__ne__, self._waiting)):
+            keys = self._waiting[earlier].changed
+            if earlier[0] == key[0] and (keys if changed is None else keys & changed):
+                self._end_wait(earlier, reclaiming_error())
 
     def is_holding(self, key: tuple[VolumeId, Hashable]) -> bool:
         return key in self._waiting
@@ -169,6 +196,7 @@ class SpaceCoordinator:
         now, full = self._clock.now(), self._full_disks()
         for key, write in list(self._waiting.items()):
             if self.pressure.try_admit(write.find_need(write.since), write.since, full):
+                self.overtake(key, write.changed)
                 self._end_wait(key, None)
             elif now - write.since > WRITE_WAIT_SECONDS_MAX:
                 self._end_wait(key, reclaiming_error())
@@ -196,6 +224,9 @@ class SpaceCoordinator:
     async def _plan(self) -> None:
         began, plans = self._clock.now(), list[ReclaimPlan]()
         self._plan_at = began + REPLAN_SECONDS
+        self._takeovers_since = min(self._takeovers_since, began) if self._count_takeovers() else math.inf
+        since, (delay, limit) = self._takeovers_since, TAKEOVER_OFFER_SECONDS
+        self.pressure.has_unknown_garbage = since + delay <= began < max(since, self._added_at) + limit
         for n_asked, volume in enumerate(list(self._volumes), 1):
             if volume in self._volumes:
                 plans += await self._volumes[volume].make_plans(self.pressure.short, self.pressure.states)
@@ -240,7 +271,9 @@ class SpaceCoordinator:
         for address, offers in by_address.items():
             peer = self._peers[address]
             # Without a fresh state, a plan that does not fit would never be reconsidered.
-            is_due = now - peer.sent_at >= 0.9 * interval and bool(self._volumes or self._waiting)
+            is_due = now - peer.sent_at >= 0.9 * interval and bool(
+                self._volumes or self._waiting or pressure.has_unknown_garbage
+            )
             if not peer.is_in_flight and (is_due or _terms_of(offers) != _terms_of(peer.offers)):
                 peer.offers, peer.sent_at, peer.is_in_flight = tuple(offers), now, True
                 attempt = Attempt(now, math.inf, EXCHANGE_SECONDS_MAX, EXCHANGE_SECONDS_MAX)

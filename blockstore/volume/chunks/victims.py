@@ -22,6 +22,8 @@ LIVE_SHARE_MAX = 15 / 16
 """Fuller chunks are never emptied, which limits the write amplification to 16."""
 GAIN_SHARE_MIN, GAIN_SHARE_ENOUGH = 1 / 64, 1 / 8
 """The fraction of a full chunk that a pass must free, and that beyond which it takes no further victim."""
+VICTIM_SHARE = 1 / 128
+"""The fixed cost of a victim, as a fraction of a full chunk. Tiny chunks thus do not displace useful ones."""
 UNPIN_SHARE = 1 / 16
 """Sealing a chunk or writing a checkpoint counts like copying this fraction of a full chunk."""
 
@@ -71,7 +73,7 @@ def assess(
     if written * ratio >= LIVE_SHARE_MAX * freed:
         return None
     step = ReclaimStep.UNPIN if is_pinned else ReclaimStep.MOVE if written else ReclaimStep.DELETE
-    effort = written + is_pinned * UNPIN_SHARE * CHUNK_BYTES_MAX / policy.k
+    effort = written + (UNPIN_SHARE if is_pinned else VICTIM_SHARE) * CHUNK_BYTES_MAX / policy.k
     return Victim(effort * ratio / freed, chunk, step, freed, written)
 
 
@@ -109,7 +111,8 @@ def plan_pass(
         gain = 0.0
         for victim in sorted(victim for victim in victims if victim.step is step):
             if victim.written_bytes:
-                if gain >= GAIN_SHARE_ENOUGH or freed + victim.freed_bytes > CHUNK_BYTES_MAX:
+                is_large = freed + victim.freed_bytes > CHUNK_BYTES_MAX
+                if gain >= (GAIN_SHARE_MIN if is_large else GAIN_SHARE_ENOUGH):
                     break
                 if not _fits(
                     source, freed + victim.freed_bytes, target, written + victim.written_bytes, states

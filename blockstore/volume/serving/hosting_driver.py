@@ -293,7 +293,7 @@ class VolumeHost:
             nursery.start_soon(self._evict_blocks)
             nursery.start_soon(self._hibernation.run)
             nursery.start_soon(self._services.floors.run)
-            self._services.space.nursery = nursery
+            self._services.space.attach(nursery, self._count_takeovers)
             nursery.start_soon(self._start_takeovers, nursery)
             while True:
                 revision = control.revision
@@ -307,6 +307,10 @@ class VolumeHost:
                     except BlockStoreError as error:
                         log.warning("volume_handover_failed why=%s", error)
                 await self._changed(revision)
+
+    def _count_takeovers(self) -> int:
+        """Return the number of queued and running takeovers, less those that are not expected to end."""
+        return max(0, len(self._takeovers) + len(self._starting) - len(self._damaged) - len(self.waiting()))
 
     async def _changed(self, revision: int) -> None:
         """Wait until the cluster metadata changes or this node should hand over its volumes."""

@@ -141,11 +141,11 @@ class VolumeOwner:
             missing = ", which the available disks have lost" if self.wait.lacks_writes else ""
             call.fail(Busy(f"the volume waits for {awaited} to confirm its latest writes{missing}"))
         elif serving is not None and not serving.must_wait(message):
-            if self._pressure.short and not has_space:
-                on_admitted = partial(self._on_admitted, call, message)
-                if serving.space.hold(message, len(call.payload), on_admitted):
-                    return
             try:
+                if self._pressure.short and not has_space:
+                    on_admitted = partial(self._on_admitted, call, message)
+                    if serving.hold_for_space(call, message, on_admitted):
+                        return
                 serving.respond(call, message)
             except BlockStoreError as error:
                 call.fail(error)

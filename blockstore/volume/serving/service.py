@@ -87,6 +87,7 @@ from blockstore.volume.chunks.allocator import ChunkAllocator
 from blockstore.volume.chunks.class_rules import count_unconverted_bytes
 from blockstore.volume.chunks.deletion_queue import FragmentDeletionQueue
 from blockstore.volume.chunks.node_services import OwnerServices
+from blockstore.volume.chunks.pressure_driver import OnAdmitted
 from blockstore.volume.chunks.table import DATA, JOURNAL
 from blockstore.volume.journal.block_fetcher import RunBlockFetcher
 from blockstore.volume.journal.checkpoint_driver import Checkpointer
@@ -253,8 +254,8 @@ class VolumeService:
         if had_any:
             self.checkpointer.forget_runs()
         self.memory = OwnerMemory(tenure, self.journal, self.checkpointer)
-        self.space = SpaceAdmission(tenure, self.journal)
-        self.checkpointer.wait_for_space = self.space.wait_to_merge
+        self._space = SpaceAdmission(tenure, self.journal)
+        self.checkpointer.wait_for_space = self._space.wait_to_merge
         self._packer = self._new_packer(lambda: this.maintenance.may_continue_packing())
         self._flattening = CloneFlattener(tenure, self.checkpointer, weak_callback(self._new_packer))
         self.maintenance = VolumeMaintenance(
@@ -494,6 +495,15 @@ class VolumeService:
         return is_held or (
             self._control_record.holds_journal and not isinstance(message.op, POSITION_FREE_OPS)
         )
+
+    def hold_for_space(self, call: IncomingCall, message: VolumeCall, on_admitted: OnAdmitted) -> bool:
+        """Return True if the call waits for space, which its watermark may release."""
+        if isinstance(message.op, ReadOp):
+            return False
+        self._authorizer.check(call.peer, message, self.state.snapshots, self._services.clock.now())
+        if message.oldest_chunk:
+            self.core.watermarks[message.request.session] = message.oldest_chunk
+        return self._space.hold(message, len(call.payload), on_admitted)
 
     def admit_direct_reads(self) -> bool:
         """Return True if this process may read through `lookups` without a call, which counts as a use."""

@@ -7,7 +7,19 @@ from functools import partial
 
 import trio
 
-from blockstore.codec.messages import ChangeKeys, Grant, KeyMutation, KeyWrite, Put, VolumeCall, WriteMany
+from blockstore.codec.messages import (
+    ChangeKeys,
+    ChangeVersions,
+    Delete,
+    Grant,
+    JoinKeys,
+    KeyMutation,
+    KeyWrite,
+    Put,
+    Restore,
+    VolumeCall,
+    WriteMany,
+)
 from blockstore.config import APPEND_BYTES_MAX
 from blockstore.ids import ChunkId, DiskId
 from blockstore.placement.policy import Policy
@@ -24,10 +36,12 @@ from blockstore.volume.journal.writer_driver import JournalDriver, is_full
 class SpaceAdmission:
     def __init__(self, context: OwnerContext, journal: JournalDriver) -> None:
         self._context, self._journal, self._services = context, journal, context.services
+        self._full = frozenset[DiskId]()
 
     def hold(self, message: VolumeCall, payload_bytes: int, on_admitted: OnAdmitted) -> bool:
         """Return True if the request waits for space. One that adds no data, such as a delete, never does."""
         core, request = self._context.core, message.request
+        key, changed = (message.volume, request), _changed_keys(message.op)
         if isinstance(message.op, Grant):
             find_need = self._find_grant_need
         elif values := _values_of(message.op):
@@ -40,11 +54,12 @@ class SpaceAdmission:
             )
             find_need = partial(self._find_write_need, {extent.chunk for extent in extents}, n_bytes)
         else:
+            self._services.space.overtake(key, changed)
             return False
         if core.is_pending(request) or core.state.sessions.find(request) is not None:
             return False
         core.keep_alive(request.session, self._services.clock.now())
-        return self._services.space.hold((message.volume, request), find_need, on_admitted, payload_bytes)
+        return self._services.space.hold(key, find_need, on_admitted, payload_bytes, changed or frozenset())
 
     async def wait_to_merge(self, n_bytes: int) -> None:
         """Wait until a merge of runs may write `n_bytes`, or for as long as a client's write would."""
@@ -62,20 +77,25 @@ class SpaceAdmission:
     def _find_write_need(self, chunks: Collection[ChunkId], n_bytes: int, since: float) -> SpaceNeed:
         if self._is_journal_full():
             return SpaceNeed(self._services.space.pressure.short, 0, is_refused=True)
-        writer = self._journal.core.writer
-        return SpaceNeed(
-            self._disks_of(chunks) if chunks or writer is None else writer.placement.disks, n_bytes
-        )
+        if chunks:
+            return SpaceNeed(self._disks_of(chunks), n_bytes)
+        if (writer := self._journal.core.writer) is not None:
+            return SpaceNeed(writer.placement.disks, n_bytes)
+        return SpaceNeed(self._find_group(self._context.policy.journal_policy(), since), n_bytes)
 
     def _find_grant_need(self, since: float) -> SpaceNeed:
         world, policy = self._services, self._context.policy
         if self._is_journal_full() or is_full(world, policy):
             return SpaceNeed(world.space.pressure.short, 0, is_refused=True)
-        group, _ = avoid_blocked_disks(world, policy, world.live_disks() - world.full_disks(), since)
-        return SpaceNeed(group, APPEND_BYTES_MAX)
+        return SpaceNeed(self._find_group(policy, since), APPEND_BYTES_MAX)
+
+    def _find_group(self, policy: Policy, since: float) -> tuple[DiskId, ...]:
+        world = self._services
+        return avoid_blocked_disks(world, policy, world.live_disks() - world.full_disks(), since)[0]
 
     def _is_journal_full(self) -> bool:
-        if self._journal.is_full:
+        before, self._full = self._full, self._services.full_disks()
+        if self._journal.is_full or self._full != before:
             self._journal.update_is_full()
         return self._journal.is_full
 
@@ -92,6 +112,21 @@ def avoid_blocked_disks(
         default=(),
     )
     return group, blocked.difference(group)
+
+
+def _changed_keys(op: object) -> frozenset[bytes] | None:
+    """Return the index keys that a request changes, or None if they are not evident from it."""
+    match op:
+        case Put() | Delete():
+            return frozenset((op.key,))
+        case WriteMany():
+            return frozenset(change.key for change in op.changes)
+        case ChangeKeys():
+            return frozenset(mutation.key for mutation in op.mutations)
+        case JoinKeys():
+            return frozenset((op.key, *op.deletes))
+        case _:
+            return None if isinstance(op, Restore | ChangeVersions) else frozenset()
 
 
 def _values_of(op: object) -> Sequence[Put | KeyWrite | KeyMutation]:

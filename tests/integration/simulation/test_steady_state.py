@@ -3,9 +3,12 @@
 import pytest
 import trio
 
+from blockstore.client.session import VolumeSession
+from blockstore.codec.messages import Delete
 from blockstore.errors import Corrupt, NoSpace
 from blockstore.ids import MiB
 from blockstore.volume.maintenance.packing_driver import ValuePacker
+from blockstore.volume.serving import owner_lifecycle
 from tests.support.simulation.small_disks import run_scaled
 from tests.support.simulation.steady import SteadyWorkload
 
@@ -126,5 +129,58 @@ def test_unreadable_chunks_are_kept_and_writes_are_refused(monkeypatch):
         with trio.fail_after(10), pytest.raises(NoSpace):
             await work.load(1, 0.05)
         await work.verify()
+
+    run_scaled("replicated(1)", 1, script)
+
+
+def test_canceled_put_does_not_undo_a_later_delete(monkeypatch):
+    async def script(case):
+        work, resumed, read = await fill(case), trio.Event(), ValuePacker._read_all
+
+        async def read_later(*args):
+            await resumed.wait()
+            return await read(*args)
+
+        monkeypatch.setattr(ValuePacker, "_read_all", read_later)
+        await work.delete_every(0, 3)
+        with trio.move_on_after(0.4) as waiting:
+            await case.bucket.put("0", b"late")
+        assert waiting.cancelled_caught
+        await VolumeSession(case.bucket._session.cluster, "x").request(Delete(b"0"), 1.0)
+        resumed.set()
+        await trio.sleep(5)
+        assert not await case.bucket.exists("0")
+
+    run_scaled("replicated(1)", 1, script)
+
+
+def test_write_waits_for_the_takeover_of_the_volume_with_the_garbage(monkeypatch):
+    take_over = owner_lifecycle.take_over
+
+    async def take_over_slowly(services, record, *args):
+        await trio.sleep(8 * (record.name == "b0"))
+        return await take_over(services, record, *args)
+
+    async def script(case):
+        work, node = await fill(case), case.cluster.nodes[0]
+        await work.delete_every(0, 3)
+        case.cluster.kill(node, power=False)
+        monkeypatch.setattr(owner_lifecycle, "take_over", take_over_slowly)
+        case.cluster.start(node)
+        await work.load(1, 0.05)
+        await work.verify()
+
+    run_scaled("replicated(1)", 1, script)
+
+
+def test_canceled_put_makes_space_for_the_next():
+    async def script(case):
+        work = SteadyWorkload(case, "replicated(1)", seed=1)
+        await work.create(16 * MiB)
+        with trio.move_on_after(2.5) as waiting:
+            await case.bucket.put("too large", work.pool * 15)
+        assert waiting.cancelled_caught
+        await case.bucket.put("next", work.pool * 2)
+        assert await case.bucket.get("next") == work.pool * 2
 
     run_scaled("replicated(1)", 1, script)

@@ -276,10 +276,10 @@ async def test_flatten_copies_values_restored_during_the_pass(
         n_passes = 0
         emptied = ValuePacker.empty
 
-        async def empty(self: ValuePacker, chunks: frozenset[object]) -> int:
+        async def empty(self: ValuePacker, *args) -> int:
             nonlocal n_passes
             n_passes += 1
-            return await emptied(self, chunks)  # type: ignore[arg-type]
+            return await emptied(self, *args)
 
         monkeypatch.setattr(ValuePacker, "empty", empty)
         await clone.flatten()

@@ -31,6 +31,11 @@ def test_padding_is_not_garbage():
     assert victim(0, padding_mib=63)
 
 
+def test_tiny_victim_does_not_prevent_a_pass():
+    tiny = victim(1)._replace(freed_bytes=MiB // 2, written_bytes=1)
+    assert victim(40).chunk in plan_pass([tiny, victim(40)], SOURCE, SOURCE, {}).chunks
+
+
 def test_pass_takes_the_emptiest_chunk_if_it_fits():
     def plan(free_mib, target=SOURCE):
         states = {disk: SpaceState(disk, 0, free_mib * MiB, 10 * MiB) for disk in range(1, 5)}
