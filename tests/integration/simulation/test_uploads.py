@@ -8,6 +8,7 @@ from collections.abc import Callable
 import pytest
 import trio
 
+from blockstore.chunk.watermark import ChunkWatermark
 from blockstore.client.cluster import ClusterSession
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.messages import ABSENT, ListKeys, Put, Restore, SnapshotList, VolumeInfo, Watch
@@ -115,7 +116,10 @@ def test_streaming_put_commits_metadata_last_and_nothing_on_failure() -> None:
     run("replicated(1)", 1, script)
 
 
-def test_interrupted_puts_are_reclaimed_while_the_session_lives() -> None:
+def test_interrupted_puts_are_reclaimed_while_the_session_lives(monkeypatch) -> None:
+    """This also holds without watermarks, which older owners ignore."""
+    monkeypatch.setattr(ChunkWatermark, "advance", lambda *_: None)
+
     async def script(case: SimScenario) -> None:
         session = case.store.session("x", "bucket")
         with pytest.raises(SourceDisconnected):
