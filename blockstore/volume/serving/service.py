@@ -699,7 +699,8 @@ class VolumeService:
                 raise InvalidRequest(
                     "The bucket has object versions. Use release 0.4.0 or later for its mirror."
                 )
-        if adds_data(record) and self.journal.is_full:
+        # A put without a value refers to bytes that the disks have already accepted.
+        if self.journal.is_full and adds_data(record) and value is not None:
             raise self._context.no_space()
         self.maintenance.check_journal_space()
         self.schedule.before_change()
