@@ -740,7 +740,9 @@ def test_repair_without_any_destination_is_not_shown_as_progress() -> None:
 
 
 @pytest.mark.parametrize(("percent", "may_fail"), [(86, False), (92, True)])
-def test_disk_near_its_reserve_may_already_refuse_writes(percent: int, may_fail: bool) -> None:
+def test_disk_near_its_reserve_may_already_refuse_writes(percent: int, may_fail: bool, monkeypatch) -> None:
+    for name in ("CHUNK_BYTES_MAX", "DISK_RESERVE_BYTES_MIN"):  # The proportions of a disk of 2 GiB.
+        monkeypatch.setattr(f"blockstore.config.{name}", GiB // 32)
     used = NodeReport(used_bytes=((cluster_disk(3), percent * GiB // 100),))
     health = assess_cluster(five_node_cluster(), reports={3: used}, voters=ALL)
     meaning = checks_by_subject(health, "disk-nearly-full")["3"].meaning
