@@ -24,7 +24,6 @@ from blockstore.codec.wire.general_messages import *
 from blockstore.codec.wire.mirror_messages import *
 from blockstore.codec.wire.role_messages import *
 from blockstore.codec.wire.site_messages import *
-from blockstore.codec.wire.space_messages import *
 from blockstore.codec.wire.volume_messages import *
 from blockstore.ids import DiskId, NodeId, VolumeId
 

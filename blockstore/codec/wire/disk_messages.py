@@ -1,4 +1,4 @@
-"""Messages for removing a disk from a running node. They require feature level 5.
+"""Messages about whole disks: their removal (feature level 5), and their space when it is short (level 7).
 
 `messages.py` states the rules for all messages and re-exports these.
 """
@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from blockstore.codec.wire.general_messages import Request, WireStruct
-from blockstore.ids import DiskId, NodeId, VolumeId
+from blockstore.ids import ChunkId, DiskId, NodeId, VolumeId
 from blockstore.public import public
 
 
@@ -68,3 +68,42 @@ class FetchNodeDependents(Request[DiskDependents], frozen=True, tag=195):
     """The same request for all disks of several nodes together, at feature level 6."""
 
     nodes: tuple[NodeId, ...]
+
+
+class SpaceOffer(WireStruct, frozen=True):
+    """What the owners on one node can do for a disk. It replaces their previous offer."""
+
+    disk: DiskId
+    can_reclaim: bool = False
+    is_writing: bool = False  # Their clients need a share of the headroom.
+    lease: int = 0  # The number of the pass that requests or holds the workspace, or 0.
+    cost: float = 0.0  # The pass with the lowest cost gets the workspace.
+    victims: tuple[ChunkId, ...] = ()
+    progress: float = 0.0  # The fraction of the victims' live bytes that the pass has copied.
+
+
+class SpaceState(WireStruct, frozen=True):
+    """The space of a disk. The victims of a running pass count as free in proportion to its progress."""
+
+    disk: DiskId
+    allowance_bytes: int  # What the requesting node may admit until its next exchange.
+    free_bytes: int  # What a pass can write without the reserve. It may be negative.
+    reserve_bytes: int  # What it can write in addition, in small chunks.
+    is_full: bool = False
+    needs_reclaiming: bool = False
+    expects_reclaiming: bool = False
+    lease: int = 0  # The number of the requesting node's pass if it holds the workspace, or 0.
+
+
+class SpaceStates(WireStruct, frozen=True, tag=273):
+    states: tuple[SpaceState, ...]  # Disks that the node does not have are omitted.
+
+
+class ExchangeSpace(Request[SpaceStates], frozen=True, tag=272):
+    """An idempotent request that makes offers for disks and asks for their space.
+
+    It goes only to nodes whose heartbeats list short disks.
+    """
+
+    node: NodeId
+    offers: tuple[SpaceOffer, ...]
