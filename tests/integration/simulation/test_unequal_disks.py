@@ -4,6 +4,7 @@ import trio
 
 from blockstore.ids import KiB, MiB
 from blockstore.volume.chunks import allocator
+from blockstore.volume.maintenance.repair import RepairDriver
 from tests.support.simulation.scenario import run
 from tests.support.simulation.small_disks import SCALED, resize_disks
 
@@ -32,7 +33,10 @@ def test_rebalancing_makes_space_for_repairs(monkeypatch):
     monkeypatch.setattr(allocator, "find_strides", lambda free_bytes: {})
 
     async def script(case):
-        await load(case)
+        with monkeypatch.context() as patch:
+            patch.setattr(RepairDriver, "_begin_moves", lambda *_: None)
+            await load(case)
+            await trio.sleep(15)  # The repairs use up the small disks.
         assert count_incomplete(case)
         for _ in range(90):
             await trio.sleep(1)
