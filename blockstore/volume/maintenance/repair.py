@@ -24,7 +24,7 @@ from blockstore.codec.messages import (
 from blockstore.control.health.impairments import evicted_disks
 from blockstore.control.state.disk_loads import build_disk_loads
 from blockstore.control.state.group_table import topology_of
-from blockstore.errors import BlockStoreError, DeadlineExceeded
+from blockstore.errors import BlockStoreError, DeadlineExceeded, NoSpace
 from blockstore.ids import ChunkId, DiskId, NodeId, VolumeId
 from blockstore.placement.balance import DiskLoad, local_replica_disks
 from blockstore.placement.groups import Group, domain_of
@@ -108,6 +108,7 @@ class RepairDriver:
         )
         self._paused: dict[DiskId, float] = {}
         """The time until which each disk gets no repairs."""
+        self._refused_at = float("-inf")  # When a target last reported NoSpace.
         self._busy: Counter[DiskId] = Counter()
         self._ended = trio.Event()
         """Set when a task finishes."""
@@ -431,6 +432,8 @@ class RepairDriver:
         """Return True if repairs are due, unless they wait for space that only rebalancing can free."""
         if not self.core.n_to_repair:
             return False
+        if self._services.clock.now() - self._refused_at < 2 * PAUSE_SECONDS:
+            return False  # A target can lack the space for a fragment without being full.
         return not (self._services.control.full_disks() and self.core.tasks) or self._has_feasible_task()
 
     @property
@@ -540,6 +543,8 @@ class RepairDriver:
             self.core.on_repaired(length, world.clock.now() - began)
         except BlockStoreError as error:
             self._paused[disk] = world.clock.now() + PAUSE_SECONDS
+            if isinstance(error, NoSpace):
+                self._refused_at = world.clock.now()
             log.info("not_repaired volume=%d chunk=%s disk=%d why=%s", self._volume, task.chunk, disk, error)
         finally:
             self._busy[disk] -= 1
