@@ -172,6 +172,8 @@ class VolumeState:
         self.clock = 0.0
         self.role = RoleState()
         self.marks: StoredMarks | None = None
+        self.overridden_bytes = 0
+        """An estimate of the live bytes that merging a device's spans would free. It is not stored."""
 
     # --- reading
 
