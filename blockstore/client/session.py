@@ -157,6 +157,8 @@ class VolumeSession(CombiningSession):
         self.segments = SegmentReader(self)
         self.part_extents = BoundedDict[bytes, dict[bytes, int]](UPLOADS_COUNTED_MAX)
         """The extents of each part by upload, while the cluster has no segments (`objects/`)."""
+        self.merge_advice = (float("-inf"), False)
+        """When the owner was last asked whether to merge the spans of files early, and its answer."""
 
     def _new_sibling(self) -> VolumeSession:
         """Return another session with the same volume, which knows the owner if this one does."""

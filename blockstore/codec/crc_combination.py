@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from functools import lru_cache
 
+from blockstore.codec.checksum import crc32c
+
 CRC32C, CRC32 = 0x82F63B78, 0xEDB88320
 """Reflected polynomials. The highest bit stands for x^0 and is always set, so it gives the CRC's width."""
+_ZEROS = memoryview(bytes(16_384))
 
 
 def combine_crcs(first: int, second: int, second_bytes: int, polynomial: int = CRC32C) -> int:
@@ -14,6 +17,9 @@ def combine_crcs(first: int, second: int, second_bytes: int, polynomial: int = C
     A CRC is a polynomial remainder, so appending n bytes multiplies the first CRC by x^(8n). This is the
     method of zlib's `crc32_combine`.
     """
+    if second_bytes <= len(_ZEROS) and polynomial == CRC32C:  # Appending zeros multiplies faster.
+        zeros = _ZEROS[:second_bytes]
+        return crc32c(zeros, first) ^ crc32c(zeros) ^ second
     return _multiply(_shift(second_bytes, polynomial), first, polynomial) ^ second
 
 

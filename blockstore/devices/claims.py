@@ -16,10 +16,10 @@ from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.feature_level import LEVEL_WITH_CLAIMS
 from blockstore.codec.messages import ABSENT, ANY, KeyWrite, WriteMany
-from blockstore.devices.fencing import DeviceWriterState, fetch_mark
+from blockstore.devices.fencing import DeviceWriterState, fetch_mark, put_token
 from blockstore.devices.reading import fetch_size
 from blockstore.errors import NotFound, PreconditionFailed
-from blockstore.models.block import TOKEN_BYTES, WRITER_KEY
+from blockstore.models.block import TOKEN_BYTES
 from blockstore.models.bucket import is_missing_object
 from blockstore.models.device_claim import (
     CLAIM_KEY,
@@ -212,5 +212,4 @@ async def _swap(
 ) -> int:
     """Replace the token, and the record if one is given. Return the writer key's new sequence."""
     changes = [] if record is None else [KeyWrite(CLAIM_KEY, encode_claim(record), 0, 0, ANY)]
-    changes.append(KeyWrite(WRITER_KEY, token, 0, 0, use.sequence))
-    return (await session.request(WriteMany(tuple(changes)), timeout)).sequence
+    return await put_token(session, token, use.sequence, timeout, changes)

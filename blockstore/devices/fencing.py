@@ -6,12 +6,13 @@ The device's `w` key holds the token of the current writer. See docs/design/bloc
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.checksum import crc32c
+from blockstore.codec.feature_level import LEVEL_WITH_OWNER_MERGES
 from blockstore.codec.messages import ABSENT, ANY, KeyWrite, Put, WriteMany
 from blockstore.devices.reading import describe_device, fetch_header, fetch_size
 from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed, TakenOver
@@ -142,7 +143,7 @@ async def take_over(
     rng = session.cluster.rng
     token = rng.getrandbits(64).to_bytes(8, "big")
     await fetch_size(session, 0, timeout)  # Fails if the device's creation was interrupted.
-    sequence = await put_mark(session, WriterRecord(token), ANY, timeout)
+    sequence = await put_token(session, token, ANY, timeout)
     size = await fetch_size(session, 0, timeout)
     return DeviceWriterState(token, rng.getrandbits(64), sequence, size, new_wake)
 
@@ -162,6 +163,24 @@ async def put_mark(session: VolumeSession, mark: WriterRecord, expected: int, ti
     """Write the writer key and return its new sequence. Raise `PreconditionFailed` if `expected` is stale."""
     batch = WriteMany((KeyWrite(block.WRITER_KEY, mark.meta, 0, 0, expected),))
     return (await session.request(batch, timeout)).sequence
+
+
+async def put_token(
+    session: VolumeSession, token: bytes, expected: int, timeout: TimeLimit, others: Sequence[KeyWrite] = ()
+) -> int:
+    """Like `put_mark` for one's own token, but also permit the owner to merge spans and write `others`."""
+    permit = await build_merge_permit(session, token, timeout)
+    batch = WriteMany((*permit, *others, KeyWrite(block.WRITER_KEY, token, 0, 0, expected)))
+    return (await session.request(batch, timeout)).sequence
+
+
+async def build_merge_permit(
+    session: VolumeSession, token: bytes, timeout: TimeLimit
+) -> tuple[KeyWrite, ...]:
+    """Return the write, if the cluster supports it, that permits merges. An empty token forbids them."""
+    if not await session.cluster.supports_level(LEVEL_WITH_OWNER_MERGES, timeout):
+        return ()
+    return (KeyWrite(block.MERGE_PERMIT_KEY, block.encode_merge_permit(token, session.volume), 0, 0, ANY),)
 
 
 async def make_header(session: VolumeSession, size: int, timeout: TimeLimit) -> bool:

@@ -14,8 +14,8 @@ from blockstore.client.session import RewriteBudget
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.messages import ANY, KeyWrite
 from blockstore.devices.reading import fetch_span, read_range
-from blockstore.devices.writing import DeviceWriter
-from blockstore.errors import BlockStoreError, StaleEpoch
+from blockstore.devices.writing import DeviceWriter, count_conflict
+from blockstore.errors import BlockStoreError, NotFound, PreconditionFailed, StaleEpoch
 from blockstore.models import block
 from blockstore.models.block import SpanView
 from blockstore.models.block_cache import ZEROED, KeyState
@@ -59,8 +59,8 @@ class SpanMerger(DeviceWriter):
                 if is_redundant and not is_grace_over:
                     return MergeOutcome.COVERED
                 if is_redundant:
-                    await self._replace(span, _deletions(view))
-                    return MergeOutcome.MERGED
+                    is_merged = await self._try_replace(span, _deletions(view))
+                    return MergeOutcome.MERGED if is_merged else MergeOutcome.SKIPPED
         if failure is not None:
             raise failure
         assert view is not None
@@ -75,7 +75,9 @@ class SpanMerger(DeviceWriter):
         refusals = RewriteBudget(self._session, self._timeout)
         while True:
             written = await self._session.write_extents(memoryview(data), block.SPAN_BYTES, self._timeout)
-            base = KeyWrite(block.span_key(span), meta, block.SPAN_BYTES, crc, ANY, tuple(written))
+            base = KeyWrite(
+                block.span_key(span), meta, block.SPAN_BYTES, crc, view.base_sequence, tuple(written)
+            )
             async with self._scheduled(self._scheduler.enter(start, end)):
                 try:
                     current = await self._fetch_if_eligible(span)
@@ -85,7 +87,8 @@ class SpanMerger(DeviceWriter):
                 if current is None or (current.base, current.blocks) != (view.base, view.blocks):
                     return MergeOutcome.SKIPPED
                 try:
-                    await self._replace(span, [base, *deletes])
+                    if not await self._try_replace(span, [base, *deletes]):
+                        return MergeOutcome.SKIPPED
                 except StaleEpoch as error:
                     refusals.add(written, error)
                     continue
@@ -95,17 +98,24 @@ class SpanMerger(DeviceWriter):
                 return MergeOutcome.COVERED
         raise failure
 
-    async def _replace(self, span: int, changes: list[KeyWrite]) -> None:
-        """Commit the merge, and keep concurrent reads from caching an old base with a deleted block."""
+    async def _try_replace(self, span: int, changes: list[KeyWrite]) -> bool:
+        """Commit the merge, or return False if the owner has merged the span first.
+
+        Concurrent reads must not cache an old base with a deleted block.
+        """
         cache = self._writer.map
         cache.merging.add(span)
         try:
             await self._commit(changes)
+        except (PreconditionFailed, NotFound) as error:
+            count_conflict(error)
+            return False
         except BaseException:
             cache.clear()
             raise
         finally:
             cache.merging.discard(span)
+        return True
 
     def _note_kept_blocks(self, span: int, view: SpanView) -> None:
         """Tell the cache that the blocks outlived the new base, so that a full write deletes them."""

@@ -17,7 +17,7 @@ from blockstore.client.history import SnapshotSelector, choose_snapshot, fetch_s
 from blockstore.client.reads.batch_read import FetchedVersion
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.messages import ListKeys, Placement, SnapshotRecord
+from blockstore.codec.messages import ABSENT, ListKeys, Placement, SnapshotRecord
 from blockstore.errors import (
     BlockStoreError,
     InvalidRequest,
@@ -308,10 +308,9 @@ class _RangeReader:
         """Convert the lookup results for one part into runs of bytes, and update the cache."""
         key = block.span_key(part.span)
         base_result = results.get(key)
-        if listed is not None:
-            sequence = 0 if listed.base is None else listed.base.sequence
-            if sequence != (0 if base_result is None else base_result.sequence):
-                raise Unavailable("The device was modified during the read.")
+        sequence = ABSENT if base_result is None else base_result.sequence
+        if listed is not None and listed.base_sequence != sequence:
+            raise Unavailable("The device was modified during the read.")
         base = _state_of(base_result)
         blocks: dict[int, BlockLocation] = {}
         visible: dict[int, BlockLocation | bytes] = {}
@@ -329,7 +328,15 @@ class _RangeReader:
                     number: ZEROED if not version.size else blocks.get(number, KeyState.LOCATION_UNKNOWN)
                     for number, version in listed.blocks.items()
                 }
-            self._map.learn(load, part.span, base, blocks, placements, is_complete=listed is not None)
+            self._map.learn(
+                load,
+                part.span,
+                base,
+                blocks,
+                placements,
+                is_complete=listed is not None,
+                base_sequence=sequence,
+            )
         runs = segments_of(part, base, visible, placements)
         assert runs is not None, "the owner gives a value, or says where it is"
         return runs
@@ -410,7 +417,7 @@ async def fetch_versions(
     session: VolumeSession, at: int, start: bytes, end: bytes, timeout: TimeLimit, limit: int = 1_000
 ) -> tuple[list[BlockVersion], bytes]:
     """Return one page of key versions in [start, end) and the next start key, which is empty at the end."""
-    op = ListKeys(block.SPAN_PREFIX, b"", b"", limit, at, start, end=end)
+    op = ListKeys(block.SPAN_PREFIX, b"", b"", limit, at, start, end=end, without_view=True)
     page = await session.fetch_page(op, timeout)
     entries = page.entries
     if not at and len(start) > _SPAN_KEY_BYTES:

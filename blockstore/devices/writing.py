@@ -5,6 +5,8 @@ that key's sequence. Batches of a previous writer are therefore rejected, while 
 never conflict. The same mechanism resolves in-doubt writes: the writer rewrites the key, after which each
 earlier batch either has been applied or never will be.
 
+The owner may merge a span meanwhile, so a batch that deletes listed keys is also conditional on their base.
+
 Full spans are written directly to chunks, and the batch records their extents. See docs/design/block.md for
 the failure cases.
 """
@@ -19,7 +21,7 @@ from blockstore.client.session import RewriteBudget, VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.messages import ANY, ChangeKeys, Extent, Failed, KeyWrite, WriteMany
-from blockstore.devices.fencing import DeviceWriterState, put_mark
+from blockstore.devices.fencing import DeviceWriterState, build_merge_permit, put_token
 from blockstore.devices.reading import (
     describe_device,
     fetch_size,
@@ -31,15 +33,17 @@ from blockstore.devices.reading import (
 from blockstore.errors import (
     BlockStoreError,
     NoSpace,
+    NotFound,
     PreconditionFailed,
     StaleEpoch,
     Unavailable,
 )
 from blockstore.ids import KiB
 from blockstore.models import block
-from blockstore.models.block import SpanRange, SpanView, WriterRecord
+from blockstore.models.block import SpanRange, SpanView
 from blockstore.models.block_cache import ZEROED, BlockLocation, KeyState
 from blockstore.models.block_survey import REGION_SPANS
+from blockstore.models.bucket import is_missing_object
 from blockstore.models.write_scheduler import BatchedWrite, WriteBatch, WriteClass
 
 BLOCKS_PER_BATCH = 128
@@ -71,6 +75,9 @@ SURVEY_KEYS = 2 * REGION_SPANS
 
 SETTLE_ATTEMPTS_MAX = 8
 """An attempt fails only if an earlier attempt was applied in the meantime."""
+
+CONFLICTS_MAX = 1_000
+"""A page lists at most 500 spans with blocks, and the owner merges an unchanged span at most twice."""
 
 PASSES_MAX = 3
 """The event loop iterations to wait, so that tasks whose writes just finished can join the next batch."""
@@ -166,13 +173,19 @@ class DeviceWriter:
 
     @asynccontextmanager
     async def exclusive(self) -> AsyncGenerator[None]:
-        """Exclude all other writes during the block, and clear the location cache afterward."""
+        """Exclude all other writes and merges during the block, and clear the location cache afterward."""
         async with self._scheduled(self._scheduler.enter(0, block.DEVICE_BYTES_MAX)):
+            await self._set_merge_permit(b"")
             try:
                 yield
             finally:
                 self._writer.map.clear()
+            await self._set_merge_permit(self._writer.token)
             self._writer.size = await fetch_size(self._session, 0, self._timeout)
+
+    async def _set_merge_permit(self, token: bytes) -> None:
+        if permit := await build_merge_permit(self._session, token, self._timeout):
+            await self.execute(lambda condition: WriteMany(permit, (condition,)))
 
     # --- Write batching
 
@@ -267,7 +280,9 @@ class DeviceWriter:
         """
         at = block.span_key(start // block.SPAN_BYTES)
         end_key = block.span_key(-(-end // block.SPAN_BYTES))
+        n_conflicts = 0
         while at:
+            page_start = at
             versions, at = await fetch_versions(self._session, 0, at, end_key, self._timeout)
             spans: dict[int, list[block.BlockVersion]] = {}
             for version in versions:
@@ -277,7 +292,12 @@ class DeviceWriter:
                 last = max(views)
                 views[last] = await fetch_span(self._session, 0, last, self._timeout)
                 at = max(at, block.span_key(last + 1))
-            await self._zero_spans(views, start, end)
+            try:
+                await self._zero_spans(views, start, end)
+            except (PreconditionFailed, NotFound) as error:
+                at, n_conflicts = page_start, count_conflict(error, n_conflicts)
+            else:
+                n_conflicts = 0
 
     async def _zero_spans(self, spans: Mapping[int, SpanView], start: int, end: int) -> None:
         """Zero the bytes from `start` to `end` within the given spans."""
@@ -292,7 +312,7 @@ class DeviceWriter:
             current = await fetch_span(self._session, 0, span, self._timeout) if edges else view
             put, delete = current.plan_zeroing(part.filled_blocks)
             changes += [_put(key, self._writer.new_meta(), b"") for key in put]
-            changes += [_delete(key) for key in delete]
+            changes += [_delete(key, current) for key in delete]
         for index in range(0, len(changes), CHANGES_PER_BATCH):
             await self._commit(changes[index : index + CHANGES_PER_BATCH])
 
@@ -301,47 +321,52 @@ class DeviceWriter:
     async def _write_spans(self, spans: Sequence[int], values: Sequence[memoryview]) -> None:
         """Replace the content of the sorted `spans` with `values`.
 
-        The caller has exclusive access to these spans. Their keys therefore stay unchanged until the batch
-        that records the new extents deletes their block keys.
+        The caller has exclusive access to these spans. The batch that records the new extents deletes their
+        block keys.
         """
         session, writer = self._session, self._writer
-        block_keys = await self._block_keys(spans)
-        refusals = RewriteBudget(session, self._timeout)
+        refusals, n_conflicts = RewriteBudget(session, self._timeout), 0
         with session.upload():
             while True:
                 written = await session.write_extents(GatheredValue(values), block.SPAN_BYTES, self._timeout)
-                extents = list(written)
+                extents, views = list(written), await self._fetch_overridden(spans)
                 try:
                     changes: list[KeyWrite] = []
-                    for span, value, keys in zip(spans, values, block_keys, strict=True):
-                        if len(changes) + 1 + len(keys) > CHANGES_PER_BATCH:
+                    for span, value in zip(spans, values, strict=True):
+                        view = views.get(span)
+                        deletes = (
+                            [] if view is None else [_delete(old.key, view) for old in view.blocks.values()]
+                        )
+                        if len(changes) + 1 + len(deletes) > CHANGES_PER_BATCH:
                             await self._commit(changes)
                             changes = []
                         span_extents = _take_bytes(extents, block.SPAN_BYTES)
                         crc = span_extents[0].crc if len(span_extents) == 1 else crc32c(value)
-                        key = block.span_key(span)
+                        key, expected = block.span_key(span), ANY if view is None else view.base_sequence
                         changes.append(
-                            KeyWrite(key, writer.new_meta(), block.SPAN_BYTES, crc, ANY, span_extents)
+                            KeyWrite(key, writer.new_meta(), block.SPAN_BYTES, crc, expected, span_extents)
                         )
-                        changes += [_delete(key) for key in keys]
+                        changes += deletes
                     await self._commit(changes)
                     return
                 except StaleEpoch as error:
                     refusals.add(written, error)
-                    block_keys = await self._block_keys(spans)
+                except (PreconditionFailed, NotFound) as error:
+                    n_conflicts = count_conflict(error, n_conflicts)
 
-    async def _block_keys(self, spans: Sequence[int]) -> list[list[bytes]]:
-        """Return the existing block keys of each span."""
+    async def _fetch_overridden(self, spans: Sequence[int]) -> dict[int, SpanView]:
+        """List those of the spans that may have block keys. The owner never changes the others."""
         block_map = self._writer.map
         for span in spans:
             if self._scheduler.is_certain and block_map.block_keys(span) is None:
                 await self._survey(span)
         is_certain = self._scheduler.is_certain
-        numbers = {span: block_map.block_keys(span) if is_certain else None for span in spans}
-        for run in _consecutive_runs([span for span in spans if numbers[span] is None]):
-            views = await fetch_spans(self._session, 0, run, self._timeout)
-            numbers |= {span: list(view.blocks) for span, view in views.items()}
-        return [[block.block_key(span, number) for number in numbers[span] or ()] for span in spans]
+        views: dict[int, SpanView] = {}
+        for run in _consecutive_runs(
+            [span for span in spans if not is_certain or block_map.block_keys(span) != []]
+        ):
+            views |= await fetch_spans(self._session, 0, run, self._timeout)
+        return views
 
     async def _survey(self, span: int) -> None:
         """Find the spans without block keys in the region of `span`, unless that is already known."""
@@ -390,18 +415,18 @@ class DeviceWriter:
     async def _commit(self, changes: Sequence[KeyWrite], values: Sequence[bytes | memoryview] = ()) -> None:
         """Write the changes as one fenced batch, then update the location cache."""
         payload = [value for value in values if len(value)]
-        await self.execute(lambda condition: WriteMany(tuple(changes), (condition,)), payload)
-        self._update_cache(changes)
+        sequence = await self.execute(lambda condition: WriteMany(tuple(changes), (condition,)), payload)
+        self._update_cache(changes, sequence)
 
     async def execute(
         self, batch: Callable[[Condition], WriteMany | ChangeKeys], payload: Sequence[bytes | memoryview] = ()
-    ) -> None:
-        """Send the request that `batch` builds from the fencing condition, unless taken over."""
+    ) -> int:
+        """Send the request that `batch` builds from the fencing condition, and return its sequence."""
         session, writer = self._session, self._writer
         while True:
             sequence, requested_at = writer.sequence, session.cluster.caller.now()
             try:
-                await session.request(batch((block.WRITER_KEY, sequence)), self._timeout, payload)
+                response = await session.request(batch((block.WRITER_KEY, sequence)), self._timeout, payload)
             except PreconditionFailed:
                 # Either this writer has since resolved an in-doubt write, or its writes are held.
                 if (
@@ -411,9 +436,9 @@ class DeviceWriter:
                     raise
                 continue
             writer.learn(sequence, requested_at)
-            return
+            return response.sequence
 
-    def _update_cache(self, changes: Sequence[KeyWrite]) -> None:
+    def _update_cache(self, changes: Sequence[KeyWrite], sequence: int) -> None:
         """Update the location cache with committed changes, before they are acknowledged to the caller."""
         spans: dict[int, tuple[BlockLocation | None, dict[int, BlockLocation]]] = {}
         for change in changes:
@@ -429,7 +454,7 @@ class DeviceWriter:
             else:
                 blocks[number] = KeyState.LOCATION_UNKNOWN if change.size else ZEROED
         for span, (base, blocks) in spans.items():
-            self._writer.map.note_written(span, base, blocks)
+            self._writer.map.note_written(span, base, blocks, sequence)
 
     async def _resolve_in_doubt(self) -> None:
         """Resolve in-doubt writes by rewriting the writer key.
@@ -440,7 +465,7 @@ class DeviceWriter:
         for _ in range(SETTLE_ATTEMPTS_MAX):
             expected = await writer.confirm_unheld(session, self._timeout)
             try:
-                sequence = await put_mark(session, WriterRecord(writer.token), expected, self._timeout)
+                sequence = await put_token(session, writer.token, expected, self._timeout)
             except PreconditionFailed:
                 continue  # An earlier attempt was applied first, or writes are held.
             writer.learn(sequence, float("-inf"))
@@ -461,9 +486,16 @@ def _put(key: bytes, meta: bytes, value: bytes | memoryview) -> KeyWrite:
     return KeyWrite(key, meta, len(value), crc32c(value) if len(value) else 0, ANY)
 
 
-def _delete(key: bytes) -> KeyWrite:
-    """Build an unconditional deletion of `key`, without sending it."""
-    return KeyWrite(key, None, 0, 0, ANY)
+def _delete(key: bytes, listed: SpanView) -> KeyWrite:
+    """Build the deletion of a listed key. That of a base fails if the span has been merged since."""
+    return KeyWrite(key, None, 0, 0, listed.base.sequence if listed.base and listed.base.key == key else ANY)
+
+
+def count_conflict(error: PreconditionFailed | NotFound, n_before: int = 0) -> int:
+    """Count a batch that failed because the owner has merged a listed span. Raise other errors."""
+    if n_before >= CONFLICTS_MAX or (isinstance(error, NotFound) and not is_missing_object(error)):
+        raise error
+    return n_before + 1
 
 
 def _take_bytes(extents: list[Extent], n_bytes: int) -> tuple[Extent, ...]:

@@ -6,6 +6,7 @@ written have no key and read as zeros.
     key            value
     h              header: MessagePack [1, size, block bytes, span bytes]
     w              empty; the metadata holds the writer's token and that of a write freeze, if any
+    NUL m          empty; the metadata names the writer that lets the owner merge spans
     b SPAN         the span's base, 1 MiB
     b SPAN BLOCK   a block of 4 KiB, or empty if the block was zeroed
 
@@ -25,6 +26,7 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 
 from blockstore.codec.decode_errors import MALFORMED
+from blockstore.codec.messages import ABSENT, HIDDEN
 from blockstore.errors import Corrupt, InvalidRequest, UnknownFormat
 from blockstore.ids import KiB, MiB, TiB
 from blockstore.models.bucket import check_volume_name
@@ -41,6 +43,7 @@ DEVICE_BYTES_MAX: Final = 64 * TiB
 HEADER_VERSION: Final = 1
 HEADER_KEY: Final = b"h"
 WRITER_KEY: Final = b"w"
+MERGE_PERMIT_KEY: Final = HIDDEN + b"m"
 TOKEN_BYTES: Final = 8
 SPAN_PREFIX: Final = b"b"
 SPANS_END: Final = b"c"
@@ -165,6 +168,11 @@ def decode_writer_record(meta: bytes) -> WriterRecord:
     return WriterRecord(meta[:TOKEN_BYTES], meta[TOKEN_BYTES:])
 
 
+def encode_merge_permit(token: bytes, volume: int) -> bytes:
+    """Return the metadata that lets the owner merge spans. Any other token or volume makes it void."""
+    return token + volume.to_bytes(8, "big")
+
+
 # --- ranges
 
 
@@ -265,6 +273,11 @@ class SpanView:
             else:
                 self.blocks[number] = version
 
+    @property
+    def base_sequence(self) -> int:
+        """The sequence of the base, which every merge changes."""
+        return ABSENT if self.base is None else self.base.sequence
+
     def source(self, block: int) -> BlockVersion | None:
         """Return the version that supplies a block's bytes, or None if it reads as zeros."""
         own = self.blocks.get(block)
@@ -351,6 +364,6 @@ def _change_kind(old: BlockVersion | None, new: BlockVersion | None) -> Literal[
     """Classify a change as "written" or "zeroed", or return None if nothing changed."""
     if new is None:
         return None if old is None else "zeroed"
-    if old is not None and (old.key, old.meta) == (new.key, new.meta):
+    if old is not None and old.meta == new.meta:  # A block that was split from a base has the base's tag.
         return None
     return "written"

@@ -6,6 +6,9 @@ writer, which updates the cache before its write returns. A concurrent response 
 than that write, so responses are merged through a `PendingLookup`, which records the writes made since the
 request began.
 
+The owner may merge a span at any time. That keeps its content, but changes its keys and the sequence of its
+base. Responses with different base sequences are therefore never combined.
+
 The cache is thread-safe and bounded, and evicts the least recently used spans.
 """
 
@@ -19,7 +22,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from blockstore.codec.messages import Extent, Placement
+from blockstore.codec.messages import ABSENT, Extent, Placement
 from blockstore.ids import ChunkId
 from blockstore.models.block import BLOCK_BYTES, SpanRange
 from blockstore.models.block_survey import BlockKeySurvey, SurveyedRegion
@@ -63,17 +66,19 @@ class ReadSegment(NamedTuple):
 
 
 class _Span:
-    __slots__ = ("base", "blocks", "is_complete", "n_misses")
+    __slots__ = ("base", "base_sequence", "blocks", "is_complete", "n_misses")
 
     def __init__(self) -> None:
         self.base: BlockLocation = KeyState.LOCATION_UNKNOWN
+        self.base_sequence = ABSENT
         self.blocks: dict[int, BlockLocation] = {}
         self.is_complete = False  # If true, blocks that are not listed have no key.
         self.n_misses = 0
 
-    def replace_base(self, base: BlockLocation) -> None:
+    def replace_base(self, base: BlockLocation, sequence: int) -> None:
         """Replace the base and drop all blocks, after the whole span was written or zeroed."""
         self.base, self.blocks, self.is_complete = base, {}, True
+        self.base_sequence = ABSENT if base is KeyState.ABSENT else sequence
 
 
 class PendingLookup:
@@ -83,7 +88,7 @@ class PendingLookup:
 
     def __init__(self, spans: Iterable[int]) -> None:
         self.spans = frozenset(spans)
-        self.written: list[tuple[int, BlockLocation | None, Mapping[int, BlockLocation]]] = []
+        self.written: list[tuple[int, BlockLocation | None, Mapping[int, BlockLocation], int]] = []
         self.is_void = False
 
 
@@ -172,6 +177,7 @@ class BlockLocationCache:
         placements: Placements,
         *,
         is_complete: bool,
+        base_sequence: int = ABSENT,
     ) -> None:
         """Cache the owner's response for a span, then reapply the writes made since `load` began.
 
@@ -188,19 +194,25 @@ class BlockLocationCache:
                 cached = self._spans[span] = _Span()
             else:
                 self._n_entries -= 1 + len(cached.blocks)
+            if cached.base_sequence != base_sequence:
+                cached.base_sequence, cached.blocks, cached.is_complete = base_sequence, {}, False
             cached.base = self._intern_chunks(base)
             if is_complete:
                 cached.blocks = {}
                 cached.is_complete = True
-            _apply(cached, None, {number: self._intern_chunks(state) for number, state in blocks.items()})
-            for written, new_base, new_blocks in load.written:
+            _apply(cached, {number: self._intern_chunks(state) for number, state in blocks.items()})
+            for written, new_base, new_blocks, sequence in load.written:
                 if written == span:
-                    _apply(cached, new_base, new_blocks)
+                    _apply_write(cached, new_base, new_blocks, sequence)
             self._n_entries += 1 + len(cached.blocks)
             self._evict()
 
     def note_written(
-        self, span: int, base: BlockLocation | None, blocks: Mapping[int, BlockLocation]
+        self,
+        span: int,
+        base: BlockLocation | None,
+        blocks: Mapping[int, BlockLocation],
+        sequence: int = ABSENT,
     ) -> None:
         """Record a write. If `base` is given, it replaces the whole span before `blocks` are applied."""
         with self._lock:
@@ -208,7 +220,7 @@ class BlockLocationCache:
                 self._survey.mark(span)
             for load in self._loads:
                 if span in load.spans:
-                    load.written.append((span, base, blocks))
+                    load.written.append((span, base, blocks, sequence))
             cached = self._spans.get(span)
             if cached is None:
                 if base is None:
@@ -216,7 +228,7 @@ class BlockLocationCache:
                 cached = self._spans[span] = _Span()
             else:
                 self._n_entries -= 1 + len(cached.blocks)
-            _apply(cached, base, blocks)
+            _apply_write(cached, base, blocks, sequence)
             self._n_entries += 1 + len(cached.blocks)
             self._evict()
 
@@ -264,10 +276,18 @@ class BlockLocationCache:
             self._n_entries -= 1 + len(cached.blocks)
 
 
-def _apply(span: _Span, base: BlockLocation | None, blocks: Mapping[int, BlockLocation]) -> None:
-    """Update a cached span with new locations of its base and blocks."""
+def _apply_write(
+    span: _Span, base: BlockLocation | None, blocks: Mapping[int, BlockLocation], sequence: int
+) -> None:
     if base is not None:
-        span.replace_base(base)
+        span.replace_base(base, sequence)
+    elif span.base is not KeyState.ABSENT and KeyState.ABSENT in blocks.values():
+        span.base = KeyState.LOCATION_UNKNOWN  # The deletion must not expose a base that the owner has split.
+    _apply(span, blocks)
+
+
+def _apply(span: _Span, blocks: Mapping[int, BlockLocation]) -> None:
+    """Update a cached span with new locations of its blocks."""
     for number, state in blocks.items():
         if state is KeyState.ABSENT and span.is_complete:
             span.blocks.pop(number, None)

@@ -49,6 +49,8 @@ DENSE: Final = 4
 """A span is rewritten in full if one write changes at least 1/DENSE of its content."""
 BLOCKS_MAX: Final = BLOCKS_PER_SPAN // 2
 """A span with more blocks is rewritten in full, so that overlays add at most half of a file's size."""
+EARLY_BLOCKS_MIN, EARLY_BLOCKS_MAX = 48, 80
+"""The range of that limit while space is tight. It differs by span, so that they come due in turn."""
 CHANGE_BYTES_MAX: Final = 640 * 1024
 """Bytes of blocks per transaction. They are stored inline in the journal."""
 CHANGE_KEYS_MAX: Final = 700
@@ -310,6 +312,38 @@ def find_layout(old: SpanLayout, parts: Sequence[SpanWrite], *, may_have_blocks:
         elif length:
             base_bytes = max(base_bytes, n * BLOCK_BYTES + length)
     return SpanLayout(base_bytes, block_bytes)
+
+
+def count_blocks_after(plan: SpanPlan) -> int:
+    """Return the number of block keys after the write, scaled to a span of full length."""
+    return (plan.head.bits | sum(1 << n for n in plan.blocks)).bit_count() * SPAN_BYTES // plan.length
+
+
+def find_early_limit(data_id: int, span: int) -> int:
+    return EARLY_BLOCKS_MIN + (data_id + span) * 13 % (EARLY_BLOCKS_MAX - EARLY_BLOCKS_MIN + 1)
+
+
+def is_discard(parts: Sequence[SpanWrite]) -> bool:
+    return all(_is_zeros(data) for _, data in parts)
+
+
+def find_merged_layout(old: SpanLayout, plan: SpanPlan, limit: int) -> SpanLayout | None:
+    """Return the layout in place if more than `limit` in 256 blocks would override the base."""
+    stored = {*plan.blocks, *(n for n, length in old.block_bytes.items() if length)}
+    n_overriding = sum(n * BLOCK_BYTES < old.base_bytes for n in stored)
+    if n_overriding * SPAN_BYTES <= limit * old.base_bytes:
+        return None
+    return find_layout(old, plan.parts, may_have_blocks=True)
+
+
+def find_split_layout(old: SpanLayout, parts: Sequence[SpanWrite]) -> SpanLayout | None:
+    """Return a layout without the base if at least half of it is discarded after the zeros in `parts`."""
+    of_base = range(-(-old.base_bytes // BLOCK_BYTES))
+    lengths = {n: min(BLOCK_BYTES, old.base_bytes - n * BLOCK_BYTES) for n in of_base} | dict(old.block_bytes)
+    remaining = {
+        n: size for n, size in lengths.items() if not _covers(parts, n * BLOCK_BYTES, n * BLOCK_BYTES + size)
+    }
+    return SpanLayout(0, remaining) if of_base and 2 * len(remaining) <= len(of_base) else None
 
 
 def put_in_place(

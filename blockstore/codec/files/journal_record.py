@@ -176,6 +176,17 @@ class MovedRecord(_Record, frozen=True, tag=12):
     moves: tuple[tuple[bytes, int, tuple[Extent, ...]], ...]
 
 
+class MergedRecord(_Record, frozen=True, tag=69):
+    """The owner's replacement of a device span's keys by others with the same content.
+
+    It has no effect unless the volume is writable, the conditions hold and all replaced keys still exist. A
+    change whose key lacks the expected sequence is skipped, because a later write has superseded it.
+    """
+
+    conditions: tuple[tuple[bytes, int], ...]
+    changes: tuple[KeyWrite, ...]
+
+
 class RestoreRecord(_Record, frozen=True, tag=9):
     """A restore of keys to their state at sequence `at`.
 
@@ -507,6 +518,7 @@ JournalRecord = (
     | MarkRecord
     | ClockRecord
     | MovedRecord
+    | MergedRecord
     | AnchorReleasedRecord
     | FlattenedRecord
     | PlacedRecord
@@ -516,6 +528,7 @@ JournalRecord = (
 )
 
 
+KEY_WRITE_RECORDS = (BatchRecord, MergedRecord)
 _ROLE_TYPES = (RoleRecord, AuditedRoleRecord)
 
 
@@ -545,7 +558,7 @@ def replay_cost(record: JournalRecord) -> int:
         return 0
     if isinstance(record, RestoreRecord):
         return len(record.keys)
-    if isinstance(record, BatchRecord):
+    if isinstance(record, KEY_WRITE_RECORDS):
         return len(record.changes) + len(record.conditions)
     if isinstance(record, ChangeRecord):
         return len(record.mutations) + len(record.conditions) + len(record.bounds)

@@ -1,4 +1,4 @@
-"""Planning of overwrites that do not increase a tree's usage (`models/tree_blocks.py`).
+"""Planning of overwrites that keep or reduce a tree's usage (`models/tree_blocks.py`).
 
 A layout is fetched after the span's head. The commit is conditional on that head or on the inode, so it fails
 if the layout has changed since.
@@ -10,21 +10,28 @@ from collections.abc import Sequence
 
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.messages import ABSENT
+from blockstore.codec.messages import ABSENT, VolumeInfo
 from blockstore.models.tree import SPAN_BYTES, Inode, block_key, span_key
 from blockstore.models.tree_blocks import (
+    BLOCKS_MAX,
     InodeLocation,
     SpanHead,
     SpanLayout,
     SpanPlan,
     SpanSlice,
     blocks_in,
+    count_blocks_after,
+    find_early_limit,
     find_layout,
+    find_merged_layout,
+    find_split_layout,
+    is_discard,
     is_replaced,
 )
 
 SPANS_IN_PLACE_MAX = 2
 """Spans per commit. Each may change all of its blocks, and together they must fit `CHANGE_KEYS_MAX`."""
+ADVICE_SECONDS = 1.0
 
 
 def overwrites_part(inode: Inode, plan: SpanPlan) -> bool:
@@ -62,7 +69,49 @@ async def plan_in_place(
     for index, plan in enumerate(result):
         if overwrites_part(location.inode, plan):
             old = await fetch_layout(session, location, plan.span, plan.head, timeout)
-            whole = SpanSlice(plan.span, 0, min(location.inode.size - plan.span * SPAN_BYTES, SPAN_BYTES))
             layout = find_layout(old, plan.parts, may_have_blocks=may_have_blocks)
-            result[index] = plan._replace(blocks=(), ranges_to_read=[whole], layout=layout)
+            result[index] = _with_layout(location.inode, plan, layout)
     return result
+
+
+async def plan_merge(
+    session: VolumeSession, location: InodeLocation, plans: list[SpanPlan], timeout: TimeLimit
+) -> list[SpanPlan]:
+    """Return `plans`, or the plans for a smaller commit if rewriting one span frees enough space."""
+    for index, plan in enumerate(plans):
+        if plan.blocks and (layout := await _fetch_smaller_layout(session, location, plan, timeout)):
+            return plans[:index] or [_with_layout(location.inode, plan, layout)]
+    return plans
+
+
+async def _fetch_smaller_layout(
+    session: VolumeSession, location: InodeLocation, plan: SpanPlan, timeout: TimeLimit
+) -> SpanLayout | None:
+    n_blocks, limit = count_blocks_after(plan), find_early_limit(location.inode.data, plan.span)
+    if n_blocks <= limit or not overwrites_part(location.inode, plan):
+        return None
+    if not (
+        n_blocks >= BLOCKS_MAX if is_discard(plan.parts) else await _fetch_merge_advice(session, timeout)
+    ):
+        return None
+    old = await fetch_layout(session, location, plan.span, plan.head, timeout)
+    return (
+        find_split_layout(old, plan.parts) if is_discard(plan.parts) else find_merged_layout(old, plan, limit)
+    )
+
+
+async def _fetch_merge_advice(session: VolumeSession, timeout: TimeLimit) -> bool:
+    """Return True if the owner wants spans to be merged early."""
+    (asked_at, advice), now = session.merge_advice, session.cluster.caller.now()
+    if now - asked_at >= ADVICE_SECONDS:
+        session.merge_advice = now, advice
+        session.merge_advice = (
+            now,
+            bool((await session.request(VolumeInfo(), timeout)).facts.get("merges_early")),
+        )
+    return session.merge_advice[1]
+
+
+def _with_layout(inode: Inode, plan: SpanPlan, layout: SpanLayout) -> SpanPlan:
+    whole = SpanSlice(plan.span, 0, min(inode.size - plan.span * SPAN_BYTES, SPAN_BYTES))
+    return plan._replace(blocks=(), ranges_to_read=[whole], layout=layout)

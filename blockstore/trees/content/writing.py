@@ -16,7 +16,7 @@ from blockstore.client.reads.batch_read import FetchedVersion
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import ABSENT, ADD, ANY, SET, Entry, ListKeys
-from blockstore.errors import QuotaExceeded
+from blockstore.errors import NoSpace, QuotaExceeded
 from blockstore.models import tree_blocks
 from blockstore.models.tree import (
     BLOCK_BYTES,
@@ -43,7 +43,7 @@ from blockstore.models.tree_blocks import (
     without_suid,
 )
 from blockstore.models.tree_rules import TreeTransaction, refuse
-from blockstore.trees.content.in_place import fetch_layout, plan_in_place
+from blockstore.trees.content.in_place import fetch_layout, plan_in_place, plan_merge
 from blockstore.trees.content.reading import read_previous
 from blockstore.trees.storage import (
     check_size,
@@ -70,6 +70,7 @@ class OpenFileLocation(NamedTuple):
     guards: Sequence[tuple[bytes, int, int, int]] = ()  # Conditions that are added to every commit.
     may_have_blocks: bool = False
     in_place: bool = False  # Overwrites must not increase the tree's usage, even if that is slower.
+    may_merge: bool = True  # A write may rewrite its span in order to free space.
 
 
 class FileWriteCache:
@@ -174,6 +175,10 @@ async def _write_some(
         if file.in_place or cache.location is None or start >= cache.location.inode.size:
             raise
         await _write_batch(session, file._replace(in_place=True), pending, now, timeout, cache)
+    except NoSpace:  # A discard needs space only to split its span.
+        if not tree_blocks.is_discard(next(iter(pending.values()))):
+            raise
+        await _write_batch(session, file._replace(may_merge=False), pending, now, timeout, cache)
 
 
 async def _write_batch(
@@ -195,6 +200,8 @@ async def _write_batch(
     plans = plans[: tree_blocks.count_fitting_plans(plans)]
     if file.in_place:
         plans = await plan_in_place(session, location, plans, timeout, may_have_blocks=may_have_blocks)
+    elif file.may_merge:
+        plans = await plan_merge(session, location, plans, timeout)
     previous: dict[SpanSlice, bytes] = {}
     to_read: list[SpanSlice] = []
     for plan in plans:

@@ -7,6 +7,7 @@ its workspace back. A plan only proposes work: the owner's usual rules decide wh
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Collection, Mapping, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
@@ -24,6 +25,8 @@ GAIN_SHARE_MIN, GAIN_SHARE_ENOUGH = 1 / 64, 1 / 8
 """The fraction of a full chunk that a pass must free, and that beyond which it takes no further victim."""
 VICTIM_SHARE = 1 / 128
 """The fixed cost of a victim, as a fraction of a full chunk. Tiny chunks thus do not displace useful ones."""
+MERGE_WEIGHT = 6
+"""How much more a merged byte counts than a freed one. A block that is moved must still be merged later."""
 UNPIN_SHARE = 1 / 16
 """Sealing a chunk or writing a checkpoint counts like copying this fraction of a full chunk."""
 
@@ -32,6 +35,7 @@ class ReclaimStep(Enum):
     DELETE = auto()
     MOVE = auto()
     UNPIN = auto()  # The chunks are open or part of the journal. A later pass can reclaim them.
+    SURVEY = auto()  # A scan of a device's keys may find overridden bases.
 
 
 class Victim(NamedTuple):
@@ -42,6 +46,12 @@ class Victim(NamedTuple):
     step: ReclaimStep
     freed_bytes: int
     written_bytes: int
+    deferred_bytes: int = 0  # What merging its spans turns into garbage in other chunks.
+
+    @property
+    def is_deferred(self) -> bool:
+        """Whether most of the gain needs later passes, so that waiting writes hardly advance."""
+        return self.deferred_bytes > max(0, self.freed_bytes - self.written_bytes)
 
 
 class ReclaimPlan(NamedTuple):
@@ -51,6 +61,7 @@ class ReclaimPlan(NamedTuple):
     source: Placement
     target: Placement
     written_bytes: int
+    is_deferred: bool = False
 
     @property
     def leased_disks(self) -> frozenset[DiskId]:
@@ -64,17 +75,30 @@ class ReclaimPlan(NamedTuple):
 
 
 def assess(
-    chunk: ChunkId, entry: ChunkEntry, policy: Policy, padding_bytes: int, *, is_pinned: bool
+    chunk: ChunkId,
+    entry: ChunkEntry,
+    policy: Policy,
+    padding_bytes: int,
+    *,
+    is_pinned: bool,
+    merge_gain_bytes: int = 0,
 ) -> Victim | None:
     """Return the chunk as a victim, or None. Padding counts as live, because a pass would write it again."""
     freed = entry.data_bytes // entry.placement.k
     written = -(-(entry.live_bytes + padding_bytes) // policy.k) if entry.live_bytes > 0 else 0
     ratio = policy.n / len(entry.placement.disks)
-    if written * ratio >= LIVE_SHARE_MAX * freed:
+    deferred = min(merge_gain_bytes // entry.placement.k, written)
+    if written * ratio >= LIVE_SHARE_MAX * (freed + deferred):
         return None
     step = ReclaimStep.UNPIN if is_pinned else ReclaimStep.MOVE if written else ReclaimStep.DELETE
     effort = written + (UNPIN_SHARE if is_pinned else VICTIM_SHARE) * CHUNK_BYTES_MAX / policy.k
-    return Victim(effort * ratio / freed, chunk, step, freed, written)
+    return Victim(effort * ratio / (freed + MERGE_WEIGHT * deferred), chunk, step, freed, written, deferred)
+
+
+def choose_shortlist(victims: Sequence[Victim], n_max: int) -> list[Victim]:
+    """Return the `n_max` cheapest deferred victims and as many others, in order."""
+    deferred = heapq.nsmallest(n_max, (victim for victim in victims if victim.is_deferred))
+    return sorted(deferred + heapq.nsmallest(n_max, (victim for victim in victims if not victim.is_deferred)))
 
 
 def choose_target(
@@ -107,7 +131,7 @@ def plan_pass(
     plans: list[ReclaimPlan] = []
     for step in ReclaimStep:
         chosen: list[Victim] = []
-        freed = written = 0
+        freed = written = deferred = 0
         gain = 0.0
         for victim in sorted(victim for victim in victims if victim.step is step):
             if victim.written_bytes:
@@ -120,13 +144,31 @@ def plan_pass(
                     continue
             chosen.append(victim)
             freed, written = freed + victim.freed_bytes, written + victim.written_bytes
-            gain = (freed - written * len(target.disks) / len(source.disks)) * source.k / CHUNK_BYTES_MAX
+            deferred += victim.deferred_bytes
+            gain = (
+                (freed + deferred - written * len(target.disks) / len(source.disks))
+                * source.k
+                / CHUNK_BYTES_MAX
+            )
         if gain >= GAIN_SHARE_MIN:
             cost = sum(victim.cost * victim.freed_bytes for victim in chosen) / freed
             plans.append(
-                ReclaimPlan(cost, step, tuple(each.chunk for each in chosen), source, target, written)
+                ReclaimPlan(
+                    cost,
+                    step,
+                    tuple(each.chunk for each in chosen),
+                    source,
+                    target,
+                    written,
+                    deferred > max(0, freed - written),
+                )
             )
     return min(plans, key=lambda plan: plan.cost, default=None)
+
+
+def plan_survey(chunk: ChunkId, placement: Placement) -> ReclaimPlan:
+    """Return the pass that a device offers when it knows no victim. It costs more than any useful move."""
+    return ReclaimPlan(1.0, ReclaimStep.SURVEY, (chunk,), placement, placement, 0)
 
 
 def _fits(

@@ -19,6 +19,8 @@ from blockstore.volume.journal.owner import OwnerCore
 from blockstore.volume.journal.state import VolumeState
 from blockstore.volume.journal.value_cache import ValueCache
 
+TIGHT_UTILIZATION = 0.9
+
 
 @dataclass(frozen=True, slots=True)
 class OwnerContext:
@@ -42,6 +44,20 @@ class OwnerContext:
     async def commit(self, record: JournalRecord) -> Result:
         """Submit a record under a new request ID and return its result once it is durable and applied."""
         return await self.applied(self.core.journal.own_request(), record)
+
+    def is_space_short(self) -> bool:
+        """Return True if one of the volume's disks is short of space."""
+        short = self.services.space.pressure.short
+        return bool(short) and any(not short.isdisjoint(each.disks) for each in self.state.chunks.in_use)
+
+    def is_space_tight(self) -> bool:
+        """Return True if one of the volume's disks is short of space, or is likely to be soon."""
+        own = {disk for placement in self.state.chunks.in_use for disk in placement.disks}
+        used = self.services.control.used_bytes()
+        return self.is_space_short() or any(
+            disk.disk in own and used.get(disk.disk, 0) > TIGHT_UTILIZATION * disk.capacity > 0
+            for disk in self.services.control.views.disks()
+        )
 
     def refuse_queued_write(self) -> NoSpace | Busy:
         """Build the error for an admitted write that no longer fits. Its retry waits for any reclaiming."""

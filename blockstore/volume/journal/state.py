@@ -15,6 +15,7 @@ import msgspec
 
 from blockstore.codec.files.journal_record import (
     AUDITED_TYPES,
+    KEY_WRITE_RECORDS,
     AnchorFixedRecord,
     AnchorRecord,
     AnchorReleasedRecord,
@@ -35,6 +36,7 @@ from blockstore.codec.files.journal_record import (
     JournalRecord,
     MarkedEpochRecord,
     MarkRecord,
+    MergedRecord,
     MirroredChangeRecord,
     MirroredVersionsRecord,
     MovedRecord,
@@ -268,6 +270,8 @@ class VolumeState:
             self.epoch = record.epoch
             until = record.until if isinstance(record, MarkedEpochRecord) else NO_PROMISE
             self.marks = begin_period(self.marks, until, self.changed)
+        elif isinstance(record, MergedRecord):
+            self._merge(record, sequence)
         elif not isinstance(record, ControlCopyRecord | SkipRecord):
             assert_never(record)
         return _OK
@@ -579,6 +583,22 @@ class VolumeState:
             if previous is not None:
                 self.chunks.add_live(extents)
                 self.chunks.free(previous.extents)
+
+    def _merge(self, record: MergedRecord, sequence: int) -> None:
+        current = {key: version.sequence for key in keys_of(record) if (version := self.map.find(key))}
+        if self.role.published or any(current.get(key) != expected for key, expected in record.conditions):
+            return
+        if any(change.expected != ABSENT and change.key not in current for change in record.changes):
+            return
+        if not all(self.chunks.can_reference(change.extents, self.epoch) for change in record.changes):
+            return
+        self.changed = sequence
+        for change in record.changes:
+            if current.get(change.key, ABSENT) == change.expected:
+                self.chunks.add_live(change.extents)
+                self._store(
+                    change.key, StoredVersion(sequence, change.meta, change.size, change.crc, change.extents)
+                )
 
     def _restore(self, record: RestoreRecord, sequence: int) -> WriteResponse:
         """Restore keys from a snapshot, whose references guarantee that the chunks still exist."""
@@ -912,7 +932,7 @@ def keys_of(record: JournalRecord) -> Collection[bytes]:
     """Return the keys whose states must be in memory when the record is applied."""
     if isinstance(record, PutRecord | DeleteRecord | HiddenKeyDroppedRecord):
         return (record.key,)
-    if isinstance(record, BatchRecord):
+    if isinstance(record, KEY_WRITE_RECORDS):
         return [change.key for change in record.changes] + [key for key, _ in record.conditions]
     if isinstance(record, ChangeRecord):
         keys = {key for mutation in record.mutations for key in (mutation.key, mutation.source) if key}

@@ -27,7 +27,7 @@ from blockstore.chunk.writer import ChunkWriter
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.files.control_record import JournalChunk
 from blockstore.codec.files.journal_record import (
-    BatchRecord,
+    KEY_WRITE_RECORDS,
     ChangeRecord,
     ChunkOpenedRecord,
     ChunkSealedRecord,
@@ -351,7 +351,7 @@ def _extents_of(record: JournalRecord) -> Iterable[Extent]:
     """Return the extents that the record refers to, excluding its inline value."""
     if isinstance(record, PutRecord):
         return record.extents
-    if isinstance(record, BatchRecord):
+    if isinstance(record, KEY_WRITE_RECORDS):
         return [extent for change in record.changes for extent in change.extents]
     if isinstance(record, ChangeRecord):
         return [extent for mutation in record.mutations for extent in mutation.extents]
@@ -369,7 +369,7 @@ def _cost(record: JournalRecord, value: bytes | memoryview | None) -> int:
         cost += len(record.key)
     elif isinstance(record, MovedRecord):
         cost += sum(len(key) + EXTENT_BYTES * (1 + len(extents)) for key, _, extents in record.moves)
-    elif isinstance(record, BatchRecord):
+    elif isinstance(record, KEY_WRITE_RECORDS):
         cost += sum(len(key) + KEY_BYTES for key, _ in record.conditions)
         cost += sum(
             len(change.key) + len(change.meta or b"") + KEY_BYTES + EXTENT_BYTES * len(change.extents)

@@ -448,14 +448,18 @@ class VersionedMap:
             if _in_chunks(version, chunks)
         ]
 
-    def states_from(self, start: bytes, n_keys: int) -> tuple[list[tuple[bytes, KeyState]], bytes]:
-        """Return up to `n_keys` keys from `start` with their states, or fewer if the states are large.
+    def states_from(
+        self, start: bytes, n_keys: int, end: bytes = b""
+    ) -> tuple[list[tuple[bytes, KeyState]], bytes]:
+        """Return up to `n_keys` keys in [start, end) with their states, or fewer if the states are large.
 
         The second result is the next start key, which is empty at the end. May raise `BlocksMissing`.
         """
         states: list[tuple[bytes, KeyState]] = []
         n_seen = 0
         for key, state in self._scan(start, self._runs):
+            if end and key >= end:
+                break
             if n_seen >= n_keys:
                 return states, key
             n_seen += _weight_of(state)

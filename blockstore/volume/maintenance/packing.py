@@ -27,11 +27,12 @@ from dataclasses import dataclass
 from itertools import groupby, pairwise
 
 from blockstore.chunk.striping import piece_bytes_max, unit_of
+from blockstore.codec.crc_combination import combine_crcs
 from blockstore.codec.files.journal_record import MovedRecord
 from blockstore.codec.files.run_file import StoredVersion
 from blockstore.codec.messages import Extent
 from blockstore.config import SHARD_ALIGN_BYTES
-from blockstore.ids import ChunkId, MiB
+from blockstore.ids import ChunkId, KiB, MiB
 from blockstore.placement.policy import Policy
 from blockstore.volume.chunks.entry import PACKED
 from blockstore.volume.chunks.table import JOURNAL, ChunkEntry
@@ -45,6 +46,7 @@ GAIN_BYTES_MIN = 16 * MiB
 PINNED_BYTES_MIN = 8 * MiB
 """Minimum garbage for which an idle owner stops using one of its own chunks."""
 MOVES_PER_RECORD = 500
+JOINED_READ_BYTES_MAX = 256 * KiB
 TIGHT_GROWTH_MAX = 33 / 32
 """Limit for the size of a shared stripe relative to separate ones, when disks are short of space."""
 
@@ -172,7 +174,7 @@ def plan_stripes(
     small: list[PackItem] = []
     unshared: list[PackItem] = []
     for item in items:
-        is_small = item.version.size <= unit_max and len(item.version.extents) == 1
+        is_small = item.version.size <= unit_max and len(item.version.extents) <= 1
         (small if is_small else unshared).append(item)
     stripes: list[PackedStripe] = []
     while small:
@@ -185,6 +187,31 @@ def plan_stripes(
         else:
             unshared += batch
     return stripes, unshared
+
+
+def join_adjacent(values: Iterable[tuple[Extent, ...]]) -> list[tuple[tuple[Extent, ...], list[int]]]:
+    """Combine consecutive small values that are stored back to back. Return each read with its values' sizes.
+
+    The checksum of a combined extent follows from those of its values, so the read is verified as usual.
+    """
+    reads: list[tuple[tuple[Extent, ...], list[int]]] = []
+    for extents in values:
+        if reads and len(extents) == 1 == len(reads[-1][0]) and _is_followed_by(reads[-1][0][0], extents[0]):
+            (first,), sizes = reads[-1]
+            sizes.append(extents[0].length)
+            length, crc = first.length + sizes[-1], combine_crcs(first.crc, extents[0].crc, sizes[-1])
+            reads[-1] = (Extent(first.chunk, first.offset, length, length, crc, first.shard),), sizes
+        else:
+            reads.append((extents, [sum(extent.length for extent in extents)]))
+    return reads
+
+
+def _is_followed_by(first: Extent, second: Extent) -> bool:
+    return (
+        (first.offset + first.unit, first.shard, first.chunk) == (second.offset, second.shard, second.chunk)
+        and (first.length, second.length) == (first.unit, second.unit)
+        and first.length + second.length <= JOINED_READ_BYTES_MAX
+    )
 
 
 def records_of(moves: Sequence[ValueMove]) -> Iterator[MovedRecord]:

@@ -7,14 +7,19 @@ after each stripe for as long as the stripe took.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
+from itertools import accumulate, pairwise
 from typing import TypeVar
 
 import trio
+from msgspec.structs import replace
 
 from blockstore.chunk.client import DataWriter
+from blockstore.codec.checksum import crc32c
 from blockstore.codec.feature_level import LEVEL_WITH_PARTIAL_MOVES
+from blockstore.codec.files.run_file import StoredVersion
 from blockstore.codec.messages import Extent
 from blockstore.config import APPEND_BYTES_MAX
 from blockstore.errors import BlockStoreError, Busy
@@ -28,6 +33,7 @@ from blockstore.volume.maintenance.packing import (
     PackItem,
     ValueMove,
     items_of,
+    join_adjacent,
     plan_stripes,
     records_of,
 )
@@ -45,6 +51,9 @@ ITEMS_MAX = 1_500
 READS_MAX = 128
 """Values or index blocks that are read concurrently. More would overflow a disk's read queue."""
 
+BeforeMove = Callable[["ValuePacker", Sequence[bytes], Collection[ChunkId]], Awaitable[None]]
+"""Gets the keys that are about to leave the chunks, and may replace their values instead."""
+
 
 class ValuePacker:
     def __init__(
@@ -54,6 +63,7 @@ class ValuePacker:
         may_go_on: Callable[[], bool] = lambda: True,
         *,
         is_urgent: bool = False,
+        before_move: BeforeMove | None = None,
     ) -> None:
         """Create a packer. `may_go_on` is called before each stripe, and False stops the pass.
 
@@ -63,7 +73,7 @@ class ValuePacker:
         """The bytes that the current or last pass has written."""
         self.padding_bytes: dict[ChunkId, int] = {}
         """The padding in the chunks that an urgent packer has written."""
-        self._is_urgent = is_urgent
+        self._is_urgent, self._before_move = is_urgent, before_move
         self._step = SoftDeadline(0.0)
         self.moved_bytes = self.moved_values = 0
         self._services, self._state, self._writer, self._k = (
@@ -73,7 +83,7 @@ class ValuePacker:
             tenure.policy.k,
         )
         self._commit, self._is_quiet, self._cache = tenure.commit, tenure.is_quiet, tenure.cache
-        self._should_continue = may_go_on
+        self.should_continue = may_go_on
         self._written: set[ChunkId] = set()
         self.open_bytes: dict[ChunkId, int] = {}
         """The bytes written to each chunk that was open at the last write."""
@@ -107,7 +117,7 @@ class ValuePacker:
         try:
             if keys is not None:
                 await self._move_keys(keys, chunks)
-            if keys is None or (self._should_continue() and self.has_live_bytes(chunks)):
+            if keys is None or (self.should_continue() and self.has_live_bytes(chunks)):
                 await self._move_scanned(chunks, upcoming)
         finally:
             self._written.clear()  # The journal retains the chunks of a move that is still in flight.
@@ -141,12 +151,14 @@ class ValuePacker:
                 memory.chunk_keys.keep(collector)
             if not start or len(keys) >= ITEMS_MAX:
                 await self._move_keys(keys, chunks)
-                if not start or not self._should_continue():
+                if not start or not self.should_continue():
                     return
                 keys = []
 
     async def _move_keys(self, keys: Sequence[bytes], chunks: Collection[ChunkId]) -> None:
         """Move the values that the sorted keys have in `chunks` now."""
+        if self._before_move is not None:
+            await self._before_move(self, keys, chunks)
         items: list[PackItem] = []
         for at in range(0, len(keys), READS_MAX):
             items += items_of(
@@ -156,7 +168,7 @@ class ValuePacker:
             )
             if len(items) >= ITEMS_MAX <= len(keys) - at:
                 await self._move(items, chunks)
-                if not self._should_continue():
+                if not self.should_continue():
                     return
                 items = []
         await self._move(items, chunks)
@@ -194,11 +206,11 @@ class ValuePacker:
             ),
         ]
         for move in moves:
-            if not self._should_continue():
+            if not self.should_continue():
                 return
             began = self._services.clock.now()
             await move()
-            await self._throttle(began)
+            await self.throttle(began)
 
     def _unmoved_chunks(self, item: PackItem, emptied: Collection[ChunkId]) -> frozenset[ChunkId]:
         """Return the chunks in which a large value keeps its extents.
@@ -212,7 +224,7 @@ class ValuePacker:
         chunks = {extent.chunk for extent in item.version.extents if extent.chunk not in emptied}
         return frozenset(chunk for chunk in chunks if chunk.volume == self._state.volume)
 
-    async def _throttle(self, began: float) -> None:
+    async def throttle(self, began: float) -> None:
         """Sleep for as long as the last step took, unless the volume is quiet."""
         await trio.sleep(0 if self._is_urgent or self._is_quiet() else self._services.clock.now() - began)
 
@@ -232,16 +244,19 @@ class ValuePacker:
             await self._move_unshared(item)
 
     async def _write_stripe(self, stripe: PackedStripe, values: Sequence[bytes | None]) -> None:
-        """Write a stripe as one extent and journal its moves, retrying if it gets split."""
-        content = stripe.content([value for value in values if value is not None])
+        written = await self._store_stripe(stripe, [value for value in values if value is not None])
+        await self._commit_moves(list(stripe.moves(written)))
+        for item, extent in stripe.item_extents(written):
+            self._cache.move(item.version.extents[0], extent)
+
+    async def _store_stripe(self, stripe: PackedStripe, values: Sequence[bytes]) -> Extent:
+        """Write a stripe as one extent, retrying if it gets split."""
+        content = stripe.content(values)
         for _ in range(ATTEMPTS_MAX):
             extents = await self._write(content)
             if len(extents) == 1:
-                self._note_padding(extents[0].chunk, len(content) - sum(map(len, filter(None, values))))
-                await self._commit_moves(list(stripe.moves(extents[0])))
-                for item, extent in stripe.item_extents(extents[0]):
-                    self._cache.move(item.version.extents[0], extent)
-                return
+                self._note_padding(extents[0].chunk, len(content) - sum(map(len, values)))
+                return extents[0]
             # The chunk was nearly full and the stripe was split, so values may span shards. The written data
             # is garbage; retry in the next chunk.
         raise Busy(
@@ -261,6 +276,33 @@ class ValuePacker:
             extents += await self._write(data)
         await self._commit_moves(list(item.moves(tuple(extents))), staying)
 
+    async def read_values(self, versions: Mapping[bytes, StoredVersion]) -> dict[bytes, bytes] | None:
+        """Return the verified values by key, or None if one was replaced or is currently unreadable."""
+        try:
+            values = await self._read_all([version.extents for version in versions.values()])
+        except BlockStoreError as error:
+            log.info("value_packing_failed volume=%d key=%r why=%s", self._state.volume, min(versions), error)
+            return None
+        return dict(zip(versions, values, strict=True))
+
+    @asynccontextmanager
+    async def storing(self, values: Mapping[bytes, bytes]) -> AsyncGenerator[dict[bytes, StoredVersion]]:
+        """Write new values and yield their locations, whose chunks are retained during the block."""
+        stored = {key: StoredVersion(0, b"", len(value), crc32c(value)) for key, value in values.items()}
+        stripes, unshared = plan_stripes(items_of(stored.items()), self._k, is_tight=True)
+        try:
+            for stripe in stripes:
+                written = await self._store_stripe(stripe, [values[item.key] for item in stripe.items])
+                for item, extent in stripe.item_extents(written):
+                    stored[item.key] = replace(item.version, extents=(extent,))
+            for item in unshared:
+                stored[item.key] = replace(item.version, extents=await self._write(values[item.key]))
+            self.moved_bytes += sum(map(len, values.values()))
+            self.moved_values += len(values)
+            yield stored
+        finally:
+            self._written.clear()
+
     async def _read(self, requests: Sequence[tuple[PackItem, tuple[Extent, ...]]]) -> list[bytes | None]:
         """Return the bytes of each item, or None for one that was replaced or is currently unreadable."""
         try:
@@ -268,7 +310,7 @@ class ValuePacker:
         except BlockStoreError:
             values: list[bytes | None] = []
             for item, extents in requests:
-                if not self._should_continue():
+                if not self.should_continue():
                     return values + [None] * (len(requests) - len(values))
                 try:
                     values += await self._read_all([extents])
@@ -284,14 +326,17 @@ class ValuePacker:
         placements = self._state.chunks.placements_of(
             extent for extents in extent_lists for extent in extents
         )
-        requests = [
-            (extents, placements, 0, sum(extent.length for extent in extents)) for extents in extent_lists
-        ]
+        reads = join_adjacent(extent_lists)
+        requests = [(extents, placements, 0, sum(sizes)) for extents, sizes in reads]
         values: list[bytes] = []
         for at in range(0, len(requests), READS_MAX):
             deadline = self._next_step()
             values += await self._services.reader.read_many(requests[at : at + READS_MAX], deadline)
-        return values
+        return [
+            data[start:end]
+            for data, (_, sizes) in zip(values, reads, strict=True)
+            for start, end in pairwise(accumulate(sizes, initial=0))
+        ]
 
     async def _write(self, data: bytes) -> tuple[Extent, ...]:
         """Write the data, remember the chunks used, and return the extents."""

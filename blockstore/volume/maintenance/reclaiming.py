@@ -23,8 +23,10 @@ from blockstore.volume.chunks.victims import (
     ReclaimStep,
     Victim,
     assess,
+    choose_shortlist,
     choose_target,
     plan_pass,
+    plan_survey,
 )
 from blockstore.volume.journal.control_record import Deposed
 from blockstore.volume.journal.owner_context import OwnerContext
@@ -79,7 +81,7 @@ class VolumeReclaimer:
         self._ranked_at = self._began = self._paused_until = -math.inf
         self._n_failures = 0
         self._skipped_until: dict[ChunkId, float] = {}
-        self._is_moving = False
+        self._is_moving = self._was_deferred = False
         self._progress = 0.0
 
     # --- planning
@@ -95,12 +97,28 @@ class VolumeReclaimer:
             by_source = self._find_victims(self._shortlist) if self._shortlist else {}
         except Deposed:
             return []
-        plans = (
-            plan_pass(victims, source, target, states)
+        plans = self._plan(by_source, states)
+        if self._was_deferred:  # Writes must not wait for a series of passes that free nothing by themselves.
+            direct = {
+                source: [each for each in victims if not each.is_deferred]
+                for source, victims in by_source.items()
+            }
+            plans |= self._plan(direct, states)
+        if self._maintenance.spans.may_hide_garbage:
+            for source in self._table.in_use:
+                if source not in plans and not short.isdisjoint(source.disks):
+                    plans[source] = plan_survey(next(self._table.walk()), source)
+        return list(plans.values())
+
+    def _plan(
+        self, by_source: Mapping[Placement, list[Victim]], states: Mapping[DiskId, SpaceState]
+    ) -> dict[Placement, ReclaimPlan]:
+        return {
+            source: plan
             for source, victims in by_source.items()
-            if (target := self._choose_target(source)) is not None
-        )
-        return [plan for plan in plans if plan is not None]
+            if (target := self._choose_target(source))
+            and (plan := plan_pass(victims, source, target, states))
+        }
 
     async def _rank_if_due(self, short: frozenset[DiskId]) -> None:
         """Put the best victims of each placement on the shortlist."""
@@ -117,7 +135,7 @@ class VolumeReclaimer:
         def rank(chunks: list[ChunkId]) -> None:
             for source, victims in self._find_victims(chunks).items():
                 if source in best:
-                    best[source] = heapq.nsmallest(n_max, best[source] + victims)
+                    best[source] = choose_shortlist(best[source] + victims, n_max)
 
         await run_sliced(for_each_slice(self._table.walk() if best else (), rank))
         self._shortlist = [victim.chunk for victim in heapq.merge(*best.values())]
@@ -135,7 +153,15 @@ class VolumeReclaimer:
             if entry.purpose == DATA and not (entry.is_fully_claimed or is_settled(chunk, entry.session)):
                 continue
             is_pinned = entry.length == OPEN or chunk in journal
-            if victim := assess(chunk, entry, context.policy, padding.get(chunk, 0), is_pinned=is_pinned):
+            gain = self._maintenance.spans.gain_bytes[chunk]
+            if victim := assess(
+                chunk,
+                entry,
+                context.policy,
+                padding.get(chunk, 0),
+                is_pinned=is_pinned,
+                merge_gain_bytes=gain,
+            ):
                 victims.setdefault(entry.placement, []).append(victim)
         return victims
 
@@ -156,7 +182,9 @@ class VolumeReclaimer:
         if self.running is None:
             return None
         if not self._is_moving or self.packer is None:
-            return self._progress, max(self._began, self._host.find_own_progress())
+            return self._progress, max(
+                self._began, self._host.find_own_progress(), self._maintenance.spans.surveyed_at
+            )
         live_bytes = self.running.written_bytes * self.running.target.k
         return min(1.0, self.packer.pass_bytes / live_bytes), max(self._began, self.packer.moved_at)
 
@@ -169,13 +197,19 @@ class VolumeReclaimer:
                 await self._unpin(plan.chunks)
             elif plan.step is ReclaimStep.MOVE:
                 await self._move(plan, needs_reserve=needs_reserve)
+            elif plan.step is ReclaimStep.SURVEY:
+                await self._maintenance.spans.survey()
+                self._ranked_at = -math.inf
+            if plan.step in (ReclaimStep.MOVE, ReclaimStep.DELETE):
+                self._was_deferred = plan.is_deferred
             await self._maintenance.release_dead_chunks()
         except BlockStoreError as error:
             log.warning("reclaiming_failed volume=%d why=%s", self._context.record.volume, error)
         finally:
             self.running, self.is_given_up, self._is_moving = None, False, False
             self._services.space.plan_soon()
-        self._skip_unchanged(plan)
+        if plan.step is not ReclaimStep.SURVEY:
+            self._skip_unchanged(plan)
 
     def _skip_unchanged(self, plan: ReclaimPlan) -> None:
         """Skip the victims of a finished pass that still need the same step."""

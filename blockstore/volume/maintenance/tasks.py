@@ -34,6 +34,7 @@ from blockstore.volume.maintenance.flatten import CloneFlattener
 from blockstore.volume.maintenance.packing import ROUND_BYTES_MAX, ChunkSelection, choose_chunks, pins_garbage
 from blockstore.volume.maintenance.packing_driver import ValuePacker
 from blockstore.volume.maintenance.segments import SegmentCollector
+from blockstore.volume.maintenance.spans_driver import OwnerSpanMerger
 
 log = logging.getLogger("blockstore.volume")
 T = TypeVar("T")
@@ -98,6 +99,7 @@ class VolumeMaintenance:
         checkpointer: Checkpointer,
         packer: ValuePacker,
         flattening: CloneFlattener,
+        spans: OwnerSpanMerger,
     ) -> None:
         self._services, self._record, self._control_record = (
             tenure.services,
@@ -109,6 +111,7 @@ class VolumeMaintenance:
         self._packer, self._flattening, self._garbage = packer, flattening, tenure.garbage
         self.packers = [packer]
         """The packing loop's packer, and that of reclaiming once it exists."""
+        self.spans = spans
         self.segments = SegmentCollector(tenure)
         self._seen_records, self._changed_at = 0, self._services.clock.now()
         """The last observed number of journal records, and when it changed."""
@@ -128,6 +131,7 @@ class VolumeMaintenance:
             or self._has_purge_left
             or self._is_full_merge_due()
             or self.segments.has_work
+            or self.spans.has_work
             or self._garbage.has_work(self._reachable_disks())
             or self._is_checkpoint_due(float("-inf"))
             or (self._n_uncovered_records() >= CHECKPOINT_IDLE_RECORDS and not self._journal.is_full)
@@ -336,6 +340,9 @@ class VolumeMaintenance:
         while True:
             await trio.sleep(pause)
             pause = PACK_POLL_SECONDS
+            if self.spans.has_due_spans:
+                await self._merge_spans()
+                pause = 0.0
             is_full = self._journal.is_full
             chosen = self._chunks_to_pack(self._services.clock.now())
             if chosen and self._is_workspace_needed():
@@ -360,6 +367,16 @@ class VolumeMaintenance:
                 pause = 0.0
             elif not n_moved and not is_full:
                 pause = PACK_RETRY_SECONDS
+
+    async def _merge_spans(self) -> None:
+        self._n_passes += 1
+        try:
+            async with self._services.memory.packing_slots:
+                await self.spans.merge_due(self._packer)
+        except BlockStoreError as error:
+            log.warning("span_merge_failed volume=%d why=%s", self._record.volume, error)
+        finally:
+            self._n_passes -= 1
 
     def may_continue_packing(self) -> bool:
         """Return False if the packing loop's pass must leave the remaining space to reclaiming."""

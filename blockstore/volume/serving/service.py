@@ -105,11 +105,12 @@ from blockstore.volume.lsm.sorted_run import BlocksMissing
 from blockstore.volume.maintenance.clones import CloneManager
 from blockstore.volume.maintenance.deleted_parent import remove_when_unneeded
 from blockstore.volume.maintenance.flatten import CloneFlattener
-from blockstore.volume.maintenance.packing_driver import ValuePacker
+from blockstore.volume.maintenance.packing_driver import BeforeMove, ValuePacker
 from blockstore.volume.maintenance.parity_check import ParityCheckTask
 from blockstore.volume.maintenance.reclaiming import VolumeReclaimer
 from blockstore.volume.maintenance.repair import RepairDriver
 from blockstore.volume.maintenance.scheduled_snapshots import SnapshotScheduler
+from blockstore.volume.maintenance.spans_driver import OwnerSpanMerger
 from blockstore.volume.maintenance.tasks import VolumeMaintenance
 from blockstore.volume.maintenance.usage import UsageService
 from blockstore.volume.serving.activity import Phase, VolumeActivity
@@ -256,10 +257,11 @@ class VolumeService:
         self.memory = OwnerMemory(tenure, self.journal, self.checkpointer)
         self._space = SpaceAdmission(tenure, self.journal)
         self.checkpointer.wait_for_space = self._space.wait_to_merge
-        self._packer = self._new_packer(lambda: this.maintenance.may_continue_packing())
+        spans = OwnerSpanMerger(tenure)
+        self._packer = self._new_packer(lambda: this.maintenance.may_continue_packing(), spans.merge_moving)
         self._flattening = CloneFlattener(tenure, self.checkpointer, weak_callback(self._new_packer))
         self.maintenance = VolumeMaintenance(
-            tenure, self.journal, self.checkpointer, self._packer, self._flattening
+            tenure, self.journal, self.checkpointer, self._packer, self._flattening, spans
         )
         self._reclaimer = VolumeReclaimer(tenure, self.journal, self.maintenance, this)
         self._nursery: trio.Nursery | None = None
@@ -339,7 +341,13 @@ class VolumeService:
     def new_reclaiming_packer(self) -> ValuePacker:
         this: VolumeService = weakref.proxy(self)
         writer = self._new_writer(lambda finished, *_: this._grant_reclaiming(finished))
-        return ValuePacker(self._context, writer, lambda: not this._reclaimer.is_given_up, is_urgent=True)
+        return ValuePacker(
+            self._context,
+            writer,
+            lambda: not this._reclaimer.is_given_up,
+            is_urgent=True,
+            before_move=self.maintenance.spans.merge_moving,
+        )
 
     async def _grant_reclaiming(self, finished: tuple[tuple[ChunkId, int], ...]) -> Granted:
         assert self._reclaimer.target is not None
@@ -362,6 +370,8 @@ class VolumeService:
         nursery.start_soon(upkeep.clean_up)
         nursery.start_soon(upkeep.pack)
         nursery.start_soon(upkeep.segments.run)
+        if self.record.kind == "block":
+            nursery.start_soon(upkeep.spans.run)
         nursery.start_soon(self._usage.run)
         nursery.start_soon(self._clones.run)
         nursery.start_soon(self._flattening.run)
@@ -447,9 +457,13 @@ class VolumeService:
             call.fail(error)
         self.memory.release()
 
-    def _new_packer(self, may_go_on: Callable[[], bool] = lambda: True) -> ValuePacker:
+    def _new_packer(
+        self, may_go_on: Callable[[], bool] = lambda: True, before_move: BeforeMove | None = None
+    ) -> ValuePacker:
         """Create a value packer with its own data writer."""
-        return ValuePacker(self._context, self._new_writer(self._records.grant_packed), may_go_on)
+        return ValuePacker(
+            self._context, self._new_writer(self._records.grant_packed), may_go_on, before_move=before_move
+        )
 
     def _new_writer(self, grant: RequestGrant) -> DataWriter:
         """Create a writer for the owner's own chunks, which are sealed before the volume hibernates."""
@@ -727,6 +741,11 @@ class VolumeService:
             audited = with_stamp(record, stamp)
             self._records.submit(message.request, audited, value, self._auditor.after_publishing(on_result))
 
+    def _should_merge_early(self) -> bool:
+        """Return True if a tree's writers should merge spans early, and nothing would keep the old bases."""
+        is_shared = self.state.snapshots or self.state.anchors or self.state.chunks.foreign
+        return self.record.kind == "tree" and not is_shared and self._context.is_space_tight()
+
     def stats(self) -> dict[str, int | float | str]:
         """Return the volume's statistics by name."""
         totals = state_stats(self.state)
@@ -747,6 +766,7 @@ class VolumeService:
                 self.state.chunks, self._policy, self.record.epoch, topology_of(self._services.control.views)
             ),
             "fragments_to_repair": self.repair.core.n_to_repair,
+            "merges_early": int(self._should_merge_early()),
             "map_blocks_fetched": self._blocks.n_fetched,
             "map_keys_merged": n_merged,
             "map_keys_to_merge": n_to_merge,

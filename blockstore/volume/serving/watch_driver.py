@@ -70,6 +70,9 @@ class WatchDriver:
             self._change_log.note(sequence, visible_keys, record.request.session)
             if self._waiting:
                 self._wakeup.set()
+        elif state.changed == sequence:  # The owner has merged a span.
+            self._change_log.note(sequence, [key for key in keys_of(record) if key >= FIRST_VISIBLE_KEY])
+            self._wakeup.set()
 
     async def run(self) -> None:
         """Answer waiting watches as changes arrive or timeouts expire, until cancelled."""

@@ -43,7 +43,12 @@ class Session:
         self.size, self.n_resized = 4096, 3
         self.later: list[tuple[float, Callable[[], None]]] = []
         caller = SimpleNamespace(now=lambda: self.time, sleep=self.sleep)
-        self.cluster = SimpleNamespace(caller=caller, rng=random.Random(1))
+        self.cluster = SimpleNamespace(
+            caller=caller, rng=random.Random(1), supports_level=self.supports_level
+        )
+
+    async def supports_level(self, *_: object) -> bool:
+        return False
 
     async def sleep(self, seconds: float) -> None:
         self.time += seconds

@@ -27,10 +27,10 @@ LAYERS = (
     "control.state", "control.health", "control",
     "node.disk", "node",
     "chunk",
+    "models",
     "volume.memory",
     "volume.lsm", "volume.versions",
     "volume.chunks", "volume.journal", "volume.maintenance", "volume.serving", "volume",
-    "models",
     "daemon.setup", "daemon",
     "client",
     "admin", "devices", "objects", "trees", "expiry", "mirroring", "migration",
@@ -126,7 +126,7 @@ PURE_MODULES = {
     """,
     "volume/lsm": "*",
     "volume/versions": "*",
-    "volume/maintenance": "owner_affinity packing",
+    "volume/maintenance": "owner_affinity packing spans",
     "volume/memory": "budget cache_pool chunk_keys shares",
     "volume/serving": """
         audit authorization hibernation history hosting listing lookups owner_lease pacing promises published

@@ -77,7 +77,11 @@ class Packing:
         results = list[bytes]()
         for extents, placements, start, end in wants:
             assert set(placements) == {extent.chunk for extent in extents}
-            if any(extent.chunk == JOURNAL and extent.offset in self.unreadable for extent in extents):
+            if any(
+                part.chunk == JOURNAL and 0 <= at - part.offset < part.length
+                for part in extents
+                for at in self.unreadable
+            ):
                 raise Corrupt("A fragment", "here")
             results.append(b"".join(map(self.bytes_of, extents))[start:end])
         return results

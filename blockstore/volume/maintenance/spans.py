@@ -1,0 +1,189 @@
+"""The owner's view of a block device's spans: which are worth merging, and what replaces their keys.
+
+This module is pure. A merge writes the overriding blocks into a new base. If most of the span was discarded,
+it splits the base into its remaining blocks instead. See docs/design/merging.md.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Iterable, Mapping, Sequence
+
+from blockstore.codec.files.journal_record import MergedRecord
+from blockstore.codec.files.run_file import StoredVersion, decode_version
+from blockstore.codec.messages import ABSENT, KeyWrite
+from blockstore.ids import ChunkId, VolumeId
+from blockstore.models import block
+from blockstore.models.block import BLOCK_BYTES, BLOCKS_PER_SPAN, SPAN_BYTES, BlockVersion, SpanView
+from blockstore.models.span_merge import GRACE_SECONDS, OVERRIDES_MIN, SPANS_MAX, merged_meta
+from blockstore.volume.lsm.sorted_run import KeyState
+from blockstore.volume.lsm.versioned_map import VersionedMap
+
+BASE_KEY_BYTES = len(block.span_key(0))
+DISCARDED_MIN = BLOCKS_PER_SPAN // 2
+"""A base is split once this many of its blocks are zeroed."""
+
+Conditions = tuple[tuple[bytes, int], ...]
+
+
+def find_permit(keys: VersionedMap, volume: VolumeId) -> Conditions:
+    """Return the conditions under which the device's writer permits merges, or none if it does not."""
+    permit, writer = keys.find_many((block.MERGE_PERMIT_KEY, block.WRITER_KEY))
+    if permit is None or writer is None:
+        return ()
+    if permit.meta != block.encode_merge_permit((writer.meta or b"")[: block.TOKEN_BYTES], volume):
+        return ()
+    return (block.MERGE_PERMIT_KEY, permit.sequence), (block.WRITER_KEY, writer.sequence)
+
+
+def is_base_key(key: bytes) -> bool:
+    return len(key) == BASE_KEY_BYTES and key.startswith(block.SPAN_PREFIX)
+
+
+class OverriddenSpan:
+    """The current versions of a span that has a base."""
+
+    def __init__(self, key: bytes, base: StoredVersion) -> None:
+        self.key, self.base = key, base
+        self.blocks: dict[bytes, StoredVersion] = {}
+        self.zeroed: dict[bytes, StoredVersion] = {}
+        self.is_base_retained = False  # A snapshot or another volume would keep the old base.
+        self.is_changed = False  # Some key was written after the newest snapshot.
+
+    @property
+    def is_mostly_discarded(self) -> bool:
+        return len(self.zeroed) >= DISCARDED_MIN
+
+    @property
+    def gain_bytes(self) -> int:
+        """The live bytes that a merge frees, unless a snapshot keeps them."""
+        return BLOCK_BYTES * (len(self.blocks) + len(self.zeroed) * self.is_mostly_discarded)
+
+    def is_due(self, *, may_grow: bool) -> bool:
+        """Return True if the span is worth merging even though its base need not move."""
+        is_large = len(self.blocks) >= OVERRIDES_MIN or self.is_mostly_discarded
+        return is_large and self.is_changed and (may_grow or not self.is_base_retained)
+
+    def is_in_grace(self, aged_sequence: int) -> bool:
+        """Return True if a gateway has recently stored the first base, and older clients need the blocks."""
+        sequence = self.base.sequence
+        return sequence > aged_sequence and any(each.sequence < sequence for each in self.blocks.values())
+
+    def sources(self) -> dict[bytes, StoredVersion]:
+        """Return the versions whose values a merge must read."""
+        return {self.key: self.base, **({} if self.is_mostly_discarded else self.blocks)}
+
+    def new_values(self, old: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
+        """Return the values to store, given those of `sources`."""
+        base = old[self.key]
+        starts = {self.key + bytes((number,)): number * BLOCK_BYTES for number in range(BLOCKS_PER_SPAN)}
+        if self.is_mostly_discarded:
+            visible = (key for key in starts if key not in self.blocks and key not in self.zeroed)
+            return {key: base[starts[key] : starts[key] + BLOCK_BYTES] for key in visible}
+        content = bytearray(base)
+        for key in (*self.blocks, *self.zeroed):
+            value = old[key] if key in self.blocks else bytes(BLOCK_BYTES)
+            content[starts[key] : starts[key] + BLOCK_BYTES] = value
+        return {self.key: bytes(content)}
+
+    def build_record(self, stored: Mapping[bytes, StoredVersion], permit: Conditions) -> MergedRecord:
+        """Return the merge, given the locations of `new_values`.
+
+        A new base keeps the keys of zeroed blocks, so that they remain holes and add up with later discards.
+        """
+        if self.is_mostly_discarded:
+            meta, expected, deleted = self.base.meta, ABSENT, {self.key: self.base, **self.zeroed}
+        else:
+            versions = {self.key: self.base, **self.blocks, **self.zeroed}.items()
+            view = SpanView(
+                BlockVersion(key, old.sequence, old.size, old.meta or b"") for key, old in versions
+            )
+            meta, expected, deleted = merged_meta(view), self.base.sequence, self.blocks
+        changes = [
+            KeyWrite(key, meta, new.size, new.crc, expected, new.extents) for key, new in stored.items()
+        ]
+        changes += [KeyWrite(key, None, 0, 0, old.sequence) for key, old in deleted.items()]
+        return MergedRecord((*permit, (self.key, self.base.sequence)), tuple(changes))
+
+
+def assemble_span(
+    states: Iterable[tuple[bytes, KeyState]], volume: VolumeId, newest_snapshot: int
+) -> OverriddenSpan | None:
+    """Return the span with these sorted keys, or None if a merge gains nothing or a key is not understood."""
+    span = None
+    for key, (newest, older) in states:
+        if newest is None or (version := decode_version(newest)).meta is None:
+            continue
+        # A rollback gives a snapshot's value a new sequence, but keeps its tag.
+        is_retained = (
+            version.sequence <= newest_snapshot
+            or (bool(older) and any(decode_version(each).meta == version.meta for each in older))
+            or (bool(version.extents) and version.extents[0].chunk.volume != volume)
+        )
+        if span is None:
+            if not is_base_key(key) or version.size != SPAN_BYTES:
+                return None
+            span = OverriddenSpan(key, version)
+            span.is_base_retained = is_retained
+        elif len(key) == BASE_KEY_BYTES + 1 and version.size in (0, BLOCK_BYTES):
+            (span.blocks if version.size else span.zeroed)[key] = version
+            span.is_changed = span.is_changed or not is_retained
+        else:
+            return None
+    return span if span is not None and span.gain_bytes else None
+
+
+class SequenceAges:
+    """A lower bound for the sequence that the journal had reached one grace period ago."""
+
+    def __init__(self) -> None:
+        self._samples = deque[tuple[float, int]]()
+        self._aged = 0
+
+    def find_aged(self, sequence: int, now: float) -> int:
+        """Note the current sequence, and return the bound."""
+        if not self._samples or now >= self._samples[-1][0] + 1:
+            self._samples.append((now, sequence))
+        while self._samples[0][0] + GRACE_SECONDS <= now:
+            self._aged = self._samples.popleft()[1]
+        return self._aged
+
+
+class SpanSurvey:
+    """The result of one scan of a device's keys. It only guides the choice of work."""
+
+    def __init__(self, volume: VolumeId, newest_snapshot: int, aged_sequence: int, *, may_grow: bool) -> None:
+        self.gain_bytes = Counter[ChunkId]()
+        """What merging the spans whose bases are in a chunk would free."""
+        self.due: list[bytes] = []
+        self.has_spans_in_grace = False
+        self._volume, self._newest_snapshot, self._aged_sequence = volume, newest_snapshot, aged_sequence
+        self._may_grow = may_grow
+        self._states: list[tuple[bytes, KeyState]] = []
+
+    def add(self, states: Sequence[tuple[bytes, KeyState]], *, is_last: bool) -> None:
+        """Add the next keys, which may end within a span."""
+        for key, state in states:
+            if self._states and self._states[0][0][:BASE_KEY_BYTES] != key[:BASE_KEY_BYTES]:
+                self._finish_span()
+            if state[0] is not None:
+                self._states.append((key, state))
+        if is_last:
+            self._finish_span()
+
+    def _finish_span(self) -> None:
+        span, self._states = assemble_span(self._states, self._volume, self._newest_snapshot), []
+        if span is None:
+            return
+        if span.is_in_grace(self._aged_sequence):
+            self.has_spans_in_grace = True
+            return
+        if not span.is_base_retained:
+            self.gain_bytes[span.base.extents[0].chunk] += span.gain_bytes
+        if span.is_due(may_grow=self._may_grow) and len(self.due) < SPANS_MAX:
+            self.due.append(span.key)
+
+
+def is_survey_due(n_changed: int, n_keys: int, *, is_short: bool, is_idle: bool) -> bool:
+    """Return True if enough keys have changed to pay for another scan of `n_keys`."""
+    return n_changed >= max(DISCARDED_MIN, n_keys // (32 if is_idle else 2 if is_short else 1))

@@ -1,0 +1,213 @@
+"""The driver that surveys a block device's spans and merges them through a packer.
+
+`spans.py` decides. After a crash before a merge's record is durable, the new bytes are garbage; after it, the
+old ones are.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import sys
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from typing import TypeVar
+
+import trio
+
+from blockstore.codec.feature_level import LEVEL_WITH_OWNER_MERGES
+from blockstore.errors import BlockStoreError
+from blockstore.ids import ChunkId
+from blockstore.models import block
+from blockstore.models.span_merge import GRACE_SECONDS
+from blockstore.volume.journal.block_fetcher import with_blocks
+from blockstore.volume.journal.owner_context import OwnerContext
+from blockstore.volume.maintenance.packing_driver import KEYS_PER_REQUEST, ValuePacker
+from blockstore.volume.maintenance.spans import (
+    BASE_KEY_BYTES,
+    DISCARDED_MIN,
+    Conditions,
+    OverriddenSpan,
+    SequenceAges,
+    SpanSurvey,
+    assemble_span,
+    find_permit,
+    is_base_key,
+    is_survey_due,
+)
+
+log = logging.getLogger("blockstore.volume")
+T = TypeVar("T")
+
+SURVEY_POLL_SECONDS = 1.0
+SURVEY_IDLE_SECONDS = 5.0
+SURVEY_RETRY_SECONDS = 60.0
+SPANS_PER_APPEND = 4
+SPANS_PER_PASS = 256
+
+
+class OwnerSpanMerger:
+    def __init__(self, context: OwnerContext) -> None:
+        self.gain_bytes = Counter[ChunkId]()
+        """What merging the spans whose bases are in a chunk would free, as of the last survey."""
+        self.surveyed_at = -math.inf
+        """When a survey last advanced."""
+        self._context, self._services, self._state = context, context.services, context.state
+        self._due: list[bytes] = []
+        self._ages = SequenceAges()
+        self._lock = trio.Lock()
+        self._surveyed_records = self._surveyed_snapshot = self._surveyed_change = 0
+        self._was_permitted = False
+        self._expires_at = -math.inf  # When the survey is outdated even without a change.
+
+    # --- surveys
+
+    @property
+    def _is_enabled(self) -> bool:
+        return (
+            self._context.record.kind == block.KIND
+            and self._state.map.n_live > DISCARDED_MIN
+            and not (self._state.role.published or self._services.is_read_only)
+            and self._services.control.views.common_level() >= LEVEL_WITH_OWNER_MERGES
+        )
+
+    def _count_changed(self) -> int:
+        """Return the number of keys about which the last survey may be wrong."""
+        state = self._state
+        if self._services.clock.now() >= self._expires_at or state.newest_seen < self._surveyed_snapshot:
+            return state.map.n_live
+        if state.changed == self._surveyed_change:
+            return 0
+        n_written = self._context.core.journal.written_records - self._surveyed_records
+        return n_written if self._was_permitted else state.map.n_live
+
+    @property
+    def may_hide_garbage(self) -> bool:
+        """Whether a new survey could find something to reclaim."""
+        return self._is_enabled and self._count_changed() >= DISCARDED_MIN
+
+    def _is_survey_due(self, *, is_idle: bool) -> bool:
+        return self._is_enabled and is_survey_due(
+            self._count_changed(),
+            self._state.map.n_live,
+            is_short=self._context.is_space_short(),
+            is_idle=is_idle,
+        )
+
+    @property
+    def has_due_spans(self) -> bool:
+        """Whether spans await `merge_due`. On short disks, merging whole chunks writes less."""
+        return bool(self._due) and not self._context.is_space_short()
+
+    @property
+    def has_work(self) -> bool:
+        return self.has_due_spans or self._is_survey_due(is_idle=True)
+
+    async def run(self) -> None:
+        """Survey a device whenever that is due, until canceled."""
+        clock = self._services.clock
+        changed, changed_at = self._state.changed, clock.now()
+        await trio.sleep(SURVEY_IDLE_SECONDS)
+        while True:
+            if changed != self._state.changed:
+                changed, changed_at = self._state.changed, clock.now()
+            if self._is_survey_due(is_idle=clock.now() - changed_at >= SURVEY_IDLE_SECONDS):
+                await self.survey()
+            await trio.sleep(SURVEY_POLL_SECONDS)
+
+    async def survey(self) -> None:
+        """Scan the keys, unless a concurrent scan makes that unnecessary."""
+        async with self._lock:
+            if not self.may_hide_garbage:
+                return
+            basis = self._context.core.journal.written_records, self._state.newest_seen, self._state.changed
+            try:
+                await self._scan()
+            except BlockStoreError as error:
+                log.warning("span_survey_failed volume=%d why=%s", self._state.volume, error)
+                self._expires_at = self._services.clock.now() + SURVEY_RETRY_SECONDS
+            self._surveyed_records, self._surveyed_snapshot, self._surveyed_change = basis
+
+    async def _scan(self) -> None:
+        state, clock = self._state, self._services.clock
+        may_grow = not self._context.is_space_tight()
+        survey = SpanSurvey(state.volume, state.newest_seen, self._find_aged_sequence(), may_grow=may_grow)
+        is_permitted = bool(await self._read_index(partial(find_permit, state.map, state.volume)))
+        start = block.SPAN_PREFIX if is_permitted else b""
+        while start:
+            scan = partial(state.map.states_from, start, KEYS_PER_REQUEST, block.SPANS_END)
+            states, start = await self._read_index(scan)
+            survey.add(states, is_last=not start)
+            self.surveyed_at = clock.now()
+        self.gain_bytes, self._due = survey.gain_bytes, survey.due
+        self._was_permitted = is_permitted
+        self._expires_at = clock.now() + (GRACE_SECONDS if survey.has_spans_in_grace else math.inf)
+        state.overridden_bytes = self.gain_bytes.total()
+
+    def _find_aged_sequence(self) -> int:
+        return self._ages.find_aged(self._state.sequence, self._services.clock.now())
+
+    async def _read_index(self, query: Callable[[], T]) -> T:
+        await trio.lowlevel.checkpoint()
+        return await with_blocks(self._services.reader, self._services.clock, self._state.map.cache, query)
+
+    # --- merges
+
+    async def merge_due(self, packer: ValuePacker) -> None:
+        """Merge some of the spans that the last survey found to be mostly overridden or discarded."""
+        keys, self._due = self._due[:SPANS_PER_PASS], self._due[SPANS_PER_PASS:]
+        await self._merge(packer, keys, lambda span: span.is_due(may_grow=not self._context.is_space_tight()))
+
+    async def merge_moving(
+        self, packer: ValuePacker, keys: Sequence[bytes], chunks: Collection[ChunkId]
+    ) -> None:
+        """Merge the spans whose bases are among `keys` and must leave `chunks`, at no extra write."""
+
+        def must_move(span: OverriddenSpan) -> bool:
+            return not span.is_base_retained and any(part.chunk in chunks for part in span.base.extents)
+
+        if self._is_enabled:
+            await self._merge(packer, list(filter(is_base_key, keys)), must_move)
+
+    async def _merge(
+        self, packer: ValuePacker, keys: Sequence[bytes], is_wanted: Callable[[OverriddenSpan], bool]
+    ) -> None:
+        for at in range(0, len(keys), SPANS_PER_APPEND):
+            began = self._services.clock.now()
+            permit, spans = await self._read_index(
+                partial(self._find_spans, keys[at : at + SPANS_PER_APPEND])
+            )
+            if not permit or not packer.should_continue():
+                return
+            await self._replace(packer, list(filter(is_wanted, spans)), permit)
+            await packer.throttle(began)
+
+    def _find_spans(self, keys: Sequence[bytes]) -> tuple[Conditions, list[OverriddenSpan]]:
+        """Return the permit and the spans that may be merged, as of one point in time."""
+        state, aged, spans = self._state, self._find_aged_sequence(), list[OverriddenSpan]()
+        for key in keys:
+            states, _ = state.map.states_from(key, sys.maxsize, key + b"\xff\xff")
+            span = assemble_span(states, state.volume, state.newest_seen)
+            if span is not None and not span.is_in_grace(aged):
+                spans.append(span)
+        return find_permit(state.map, state.volume), spans
+
+    async def _replace(
+        self, packer: ValuePacker, spans: Sequence[OverriddenSpan], permit: Conditions
+    ) -> None:
+        """Merge those of the spans that are completely readable."""
+        values: dict[bytes, bytes] = {}
+        readable: list[OverriddenSpan] = []
+        for span in spans:
+            if (old := await packer.read_values(span.sources())) is not None:
+                values |= span.new_values(old)
+                readable.append(span)
+        async with packer.storing(values) as stored:
+            for span in readable:
+                own = {key: version for key, version in stored.items() if key[:BASE_KEY_BYTES] == span.key}
+                await self._context.commit(span.build_record(own, permit))
+                chunk = span.base.extents[0].chunk
+                if gained := min(span.gain_bytes, self.gain_bytes[chunk]):
+                    self.gain_bytes[chunk] -= gained
+                    self._state.overridden_bytes -= gained
