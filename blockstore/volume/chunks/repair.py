@@ -49,6 +49,8 @@ TASKS_LISTED_MAX = 2_000
 EXPLAINED_MAX = 10
 """Number of most endangered chunks to report if the request names none."""
 
+BLOCKED_AFTER_SECONDS = 2.0
+"""Repairs count as stuck once targets have refused them for this long, and none has succeeded."""
 RATED_BYTES_MIN = MiB
 """Smaller fragments are ignored when the repair throughput is estimated."""
 
@@ -176,6 +178,8 @@ class RepairPlanner:
         """Fragments whose repair has started since the last scan."""
         self._leaving: Counter[DiskId] = Counter()
         self._rate = 0.0
+        self._refusals: tuple[float, float] | None = None
+        """The first and last time that a target lacked space since a repair last succeeded."""
 
     # --- finding faults
 
@@ -213,6 +217,8 @@ class RepairPlanner:
                     by_urgency.setdefault((is_move, margin), []).append(group)
         self.under_protected = (under_protected.total(), max(min(under_protected, default=0), 0))
         self.n_to_repair, self.bytes_to_repair = n_tasks, n_bytes
+        if not n_tasks:
+            self._refusals = None
         tasks = list(islice(self._waiting_tasks(by_urgency, seen), TASKS_LISTED_MAX))
         tasks.sort(key=lambda task: (task.is_move, task.margin, task.chunk, task.shard_index))
         self.tasks = tuple(tasks)
@@ -361,8 +367,13 @@ class RepairPlanner:
         """Return True if any fragment of the chunk is being rebuilt."""
         return any(repairing == chunk for repairing, _ in self._in_flight)
 
+    def on_refused(self, now: float) -> None:
+        """Record that a target lacked the space for a fragment, which can happen before it is full."""
+        self._refusals = now if self._refusals is None else self._refusals[0], now
+
     def on_repaired(self, n_bytes: int, seconds: float) -> None:
         """Update the throughput estimate with a finished repair, allowing for concurrent ones."""
+        self._refusals = None
         if n_bytes < RATED_BYTES_MIN:
             return
         rate = n_bytes * max(1, len(self._in_flight)) / max(seconds, 1e-3)
@@ -437,6 +448,8 @@ class RepairPlanner:
         if not self.n_to_repair and not self._leaving:
             return None
         leaving = tuple(sorted(self._leaving.items()))
+        first, last = self._refusals or (0.0, 0.0)
+        n_stuck = self.n_to_repair if last - first >= BLOCKED_AFTER_SECONDS else len(self.stuck)
         return RepairFacts(
-            self.volume, self.n_to_repair, self.bytes_to_repair, len(self.stuck), round(self._rate), leaving
+            self.volume, self.n_to_repair, self.bytes_to_repair, n_stuck, round(self._rate), leaving
         )

@@ -545,6 +545,7 @@ class RepairDriver:
             self._paused[disk] = world.clock.now() + PAUSE_SECONDS
             if isinstance(error, NoSpace):
                 self._refused_at = world.clock.now()
+                self.core.on_refused(self._refused_at)
             log.info("not_repaired volume=%d chunk=%s disk=%d why=%s", self._volume, task.chunk, disk, error)
         finally:
             self._busy[disk] -= 1

@@ -37,6 +37,10 @@ def test_rebalancing_makes_space_for_repairs(monkeypatch):
             patch.setattr(RepairDriver, "_begin_moves", lambda *_: None)
             await load(case)
             await trio.sleep(15)  # The repairs use up the small disks.
+            status = await case.store.status()
+            [fact] = [fact for fact in status.facts if fact.code == "under-protected"]
+            assert "blocked" in fact.doing
+            assert "being rebuilt" not in status.sentence
         assert count_incomplete(case)
         for _ in range(90):
             await trio.sleep(1)
