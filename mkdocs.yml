@@ -87,6 +87,7 @@ nav:
       - operating/disks.md
       - operating/disk-classes.md
       - operating/monitoring.md
+      - operating/space.md
       - operating/quotas.md
       - operating/schedules.md
       - operating/backup.md

@@ -11,13 +11,13 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from blockstore import config
 from blockstore.admin.node_info import NodeVitals
 from blockstore.codec.feature_level import LEVEL
 from blockstore.codec.messages import Fact, Status
 from blockstore.errors import BlockStoreError
 from blockstore.formatting import format_gib
 from blockstore.ids import KiB, MiB
+from blockstore.placement.reserves import reserve_bytes, unusable_bytes
 
 FindingVerdict = Literal["ok", "advice", "problem"]
 SEVERITIES: dict[FindingVerdict, int] = {"ok": 0, "advice": 1, "problem": 2}
@@ -69,6 +69,7 @@ class DiskDirectoryInfo:
     can_write_directly: bool = True
     error: str = ""  # Why the directory could not be inspected.
     unreliable: str = ""  # The file system type and the guarantee it lacks, if it is unreliable.
+    reclaimable_bytes: int | None = None  # The store's garbage on this file system, if it is known.
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,20 +176,7 @@ def check_disks(disks: Sequence[DiskDirectoryInfo]) -> Iterator[DiagnosticFindin
         if disk.unreliable:
             step = "Move the store to a local disk. To share it between machines, run a node or use backups."
             yield DiagnosticFinding("file-system", "advice", f"{disk.path} is on {disk.unreliable}.", step)
-        reserve_bytes = max(config.DISK_RESERVE_BYTES_MIN, disk.total_bytes // config.DISK_RESERVE_SHARE)
-        free = f"{disk.path} has {format_gib(disk.free_bytes)} free of {format_gib(disk.total_bytes)}"
-        if disk.free_bytes <= reserve_bytes:
-            step = (
-                "Add disks, or delete data from the store or the file system. The store reserves the "
-                "remaining space because deleting data also requires writes."
-            )
-            yield DiagnosticFinding("free-space", "problem", f"{free} and accepts no new data.", step)
-        elif disk.free_bytes < disk.total_bytes // 10:
-            yield DiagnosticFinding(
-                "free-space", "advice", f"{free}.", "Add disks before the space runs out."
-            )
-        else:
-            yield DiagnosticFinding("free-space", "ok", f"{free}.")
+        yield check_disk_space(disk)
     slow = [disk.path for disk in disks if not disk.can_write_directly]
     if slow:
         message = (
@@ -197,6 +185,28 @@ def check_disks(disks: Sequence[DiskDirectoryInfo]) -> Iterator[DiagnosticFindin
         yield DiagnosticFinding("direct-writes", "advice", message, "Use ext4 or XFS on a local disk.")
     elif disks:
         yield DiagnosticFinding("direct-writes", "ok", "Large writes bypass the page cache (O_DIRECT).")
+
+
+def check_disk_space(disk: DiskDirectoryInfo) -> DiagnosticFinding:
+    """Return a finding on the free space. Garbage counts as free, unless only the reserve is left."""
+    free = f"{disk.path} has {format_gib(disk.free_bytes)} free of {format_gib(disk.total_bytes)}"
+    available = disk.free_bytes + (disk.reclaimable_bytes or 0)
+    if disk.reclaimable_bytes:
+        free += f" (and about {format_gib(disk.reclaimable_bytes)} reclaimable)"
+    hint = (
+        " Some used space may be reclaimable: see `blockstore df`." if disk.reclaimable_bytes is None else ""
+    )
+    if available <= unusable_bytes(disk.total_bytes) or disk.free_bytes <= reserve_bytes(disk.total_bytes):
+        step = (
+            "Add disks, or delete data from the store or the file system. The store reserves the "
+            "remaining space because deleting data also requires writes."
+        )
+        return DiagnosticFinding("free-space", "problem", f"{free} and accepts no new data.", step + hint)
+    if available < disk.total_bytes // 10:
+        return DiagnosticFinding(
+            "free-space", "advice", f"{free}.", f"Add disks before the space runs out.{hint}"
+        )
+    return DiagnosticFinding("free-space", "ok", f"{free}.")
 
 
 def check_shared_file_systems(disks: Sequence[DiskFileSystem]) -> Iterator[DiagnosticFinding]:

@@ -13,6 +13,7 @@ import resource
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from blockstore.admin.diagnosis import (
@@ -21,6 +22,7 @@ from blockstore.admin.diagnosis import (
     DiskFileSystem,
     LocalMachine,
     check_administrators,
+    check_disk_space,
     check_disks,
     check_level,
     check_machine,
@@ -36,6 +38,7 @@ from blockstore.api.opening import load_identity
 from blockstore.client.location import ClusterLocation, EmbeddedLocation, read_config, resolve
 from blockstore.codec.erasure import fastest_kernel
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK
+from blockstore.codec.messages import Status
 from blockstore.daemon.setup.embedded_directories import find_directories
 from blockstore.daemon.setup.node_directory import LOOPBACK, VERSION, NodeDirectory, NodeFile
 from blockstore.daemon.setup.shared_file_systems import read_machine_disks
@@ -74,7 +77,7 @@ def examine(
     elif isinstance(target, ClusterLocation):
         yield from _examine_cluster(target)
     elif target is not None:
-        yield from _examine_directories(target)
+        yield from _examine_directories(target, credentials)
 
 
 def _is_configured(environment: Mapping[str, str]) -> bool:
@@ -153,7 +156,7 @@ def _examine_cluster(location: ClusterLocation) -> Iterator[DiagnosticFinding]:
 # --- Local directories
 
 
-def _examine_directories(location: EmbeddedLocation) -> Iterator[DiagnosticFinding]:
+def _examine_directories(location: EmbeddedLocation, credentials: str | None) -> Iterator[DiagnosticFinding]:
     """Yield findings on a local store or node directory, its disks and any embedded data."""
     try:
         paths = find_directories(location.paths, create=False)
@@ -171,7 +174,11 @@ def _examine_directories(location: EmbeddedLocation) -> Iterator[DiagnosticFindi
             "store", "advice", f"The creation of the store in {first} was interrupted.", step
         )
         return
-    yield from check_disks([_inspect_disk(first / disk.directory) for disk in node_file.disks])
+    disks = [_inspect_disk(first / disk.directory) for disk in node_file.disks]
+    if any(not disk.error and check_disk_space(disk).verdict != "ok" for disk in disks):
+        with suppress(BlockStoreError):  # The findings then say that the garbage is unknown.
+            disks = _with_reclaimable(disks, node_file, _fetch_status(paths, node_file, credentials))
+    yield from check_disks(disks)
     yield from check_shared_file_systems(_inspect_file_systems(first, node_file))
     directories = (first, *(first / disk.directory for disk in node_file.disks))
     yield from check_encryption(
@@ -191,6 +198,33 @@ def _examine_directories(location: EmbeddedLocation) -> Iterator[DiagnosticFindi
         yield finding_from_error("data", error, "advice")
     except BlockStoreError as error:
         yield finding_from_error("data", error)
+
+
+def _fetch_status(paths: tuple[Path, ...], node_file: NodeFile, credentials: str | None) -> Status:
+    """Return the status of the embedded store, or of the cluster that the node belongs to."""
+    if node_file.security == "embedded":
+        store = blocking.open(paths, create=False, timeout=STORE_SECONDS)
+    else:
+        address = f"tcp://{node_file.reached.address}"
+        store = blocking.connect(address, credentials=credentials, timeout=STORE_SECONDS)
+    with store:
+        return store.status(timeout=STORE_SECONDS)
+
+
+def _with_reclaimable(
+    disks: list[DiskDirectoryInfo], node_file: NodeFile, status: Status
+) -> list[DiskDirectoryInfo]:
+    """Return the node's disks, each with the garbage of all those on its file system."""
+    if status.cluster != node_file.name:
+        return disks
+    by_disk = {usage.disk: usage.reclaimable_bytes for usage in status.space}
+    file_systems = [read_file_system_id(disk.path) or disk.path for disk in disks]
+    totals = dict.fromkeys(file_systems, 0)
+    for location, name in zip(node_file.disks, file_systems, strict=True):
+        totals[name] += by_disk.get(location.disk, 0)
+    return [
+        replace(disk, reclaimable_bytes=totals[name]) for disk, name in zip(disks, file_systems, strict=True)
+    ]
 
 
 def _read_node(directory: Path) -> NodeFile | BlockStoreError | None:

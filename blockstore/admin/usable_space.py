@@ -23,9 +23,23 @@ def find_disk_class(node: NodeStatus, disk: DiskId) -> str:
 
 
 def find_usable_space(status: Status, policy_text: str) -> tuple[int, int]:
-    """Return the total and free bytes of the policy's class, after redundancy."""
+    """Return the total and free bytes of the policy's class, after redundancy. Garbage counts as free."""
     policy = Policy.parse(policy_text)
     for entry in list_classes(status):
         if entry.name == class_name(policy.disk_class):
-            return entry.capacity_bytes * policy.k // policy.n, entry.free_bytes * policy.k // policy.n
+            free = entry.free_bytes + _sum_reclaimable(status, entry.name)
+            return entry.capacity_bytes * policy.k // policy.n, min(
+                free, entry.capacity_bytes
+            ) * policy.k // policy.n
     return 0, 0
+
+
+def _sum_reclaimable(status: Status, disk_class: str) -> int:
+    active = {
+        disk for node in status.nodes if node.live for disk, _, _, state in node.disks if state == "active"
+    }
+    return sum(
+        usage.reclaimable_bytes
+        for usage in status.space
+        if usage.disk_class == disk_class and usage.disk in active
+    )

@@ -79,6 +79,7 @@ LEVEL_WITH_SEQUENCE_SKIPS: Final = 5
 LEVEL_WITH_SITES: Final = 6
 LEVEL_WITH_SNAPSHOT_NOTES: Final = 6
 """The feature level with notes, aliases and reserved slots for snapshots, and with mirrored undo logs."""
+LEVEL_WITH_SPACE_USAGE: Final = 7
 LEVEL_WITH_SYNC_MARKERS: Final = 6
 LEVEL_WITH_UPLOADS: Final = 4
 LEVEL_WITH_VERIFYING: Final = 5

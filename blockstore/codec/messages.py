@@ -131,6 +131,8 @@ class Heartbeat(WireStruct, frozen=True, tag=90):
     """The limit at which clients were recently refused, and whether the memory budget determines it."""
     short: tuple[DiskId, ...] = ()
     """Disks with so little space that owners must send `ExchangeSpace`. Older releases ignore it."""
+    space: SpaceReport | None = None
+    """None if the previous report still applies, and below level 7."""
 
 
 class LeaseGranted(WireStruct, frozen=True, tag=91):

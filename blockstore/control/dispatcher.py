@@ -360,7 +360,7 @@ class ControlDispatcher:
             replica.views.cluster().name, replica.views.revision, replica.leader, replica.raft.term, (), (),
             health.facts, health.sentence, health.severity, seen_by=replica.me,
             machine_margins=health.machine_margins,
-            rebalancing=health.rebalancing, classes=health.classes,
+            rebalancing=health.rebalancing, classes=health.classes, space=health.space,
         )  # fmt: skip
 
     # --- changes

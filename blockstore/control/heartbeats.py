@@ -26,7 +26,7 @@ from blockstore.control.health.observation import MachineInfo
 from blockstore.control.health.repair_speed import RepairSpeed
 from blockstore.control.health.report_limits import limit_report
 from blockstore.control.health.safety import NodeReport, members_digest
-from blockstore.control.liveness import BroadcastThrottle, LeaseHolder
+from blockstore.control.liveness import BroadcastThrottle, LeaseHolder, RepeatThrottle
 from blockstore.control.peer_clocks import PeerClocks
 from blockstore.control.relay.exchange import SUMMARY_SECONDS, HeartbeatRelay, is_relayed
 from blockstore.control.relay.liveness import RelayedLiveSet
@@ -73,6 +73,7 @@ class HeartbeatExchange:
         self._peer_clocks = PeerClocks(self._me)
         self._wire = BusWire()
         self._audience = BroadcastThrottle()
+        self._space_throttle = RepeatThrottle()
         self._own_report: NodeReport | None = None
         self._last_built = NodeReport()
         self._summaries: dict[bool, tuple[float, bytes]] = {}  # the partial and the complete one, encoded
@@ -157,6 +158,7 @@ class HeartbeatExchange:
             return
         if not self._live.on_heartbeat(sender, beat.incarnation, now, self._clock.wall()):
             return
+        previous = self.reports.get(sender)
         self.reports[sender] = NodeReport(
             beat.used_bytes,
             beat.suspect,
@@ -185,6 +187,7 @@ class HeartbeatExchange:
             inconsistent=beat.inconsistent,
             connection_limit=beat.connection_limit,
             short=beat.short,
+            space=beat.space or (previous.space if previous else None),
         )
         self.requested.on_report(sender, beat.requested, now)
         self.machines[sender] = MachineInfo(
@@ -283,6 +286,7 @@ class HeartbeatExchange:
         self._own_report = facts
         self.holder.on_requested(now)
         level = self._replica.views.common_level()
+        space_news = facts.space, facts.silent, self._replica.leader, self._replica.raft.term
         beat = Heartbeat(
             self._me,
             self._announcer.incarnation,
@@ -320,9 +324,10 @@ class HeartbeatExchange:
             inconsistent=facts.inconsistent,
             connection_limit=facts.connection_limit,  # older releases ignore it
             short=facts.short,
+            space=facts.space if self._space_throttle.should_send(space_news, now) else None,
         )
         message = self._wire.encode_bus(beat)
-        news = (self._replica.leader, self._announcer.incarnation, replace(facts, used_bytes=()))
+        news = (self._replica.leader, self._announcer.incarnation, replace(facts, used_bytes=(), space=None))
         if self._is_relayed:
             for node in self.relay.recipients(self._replica.leader, self._replica.raft.voters, now):
                 self._bus.send(node, message)

@@ -268,6 +268,25 @@ class BroadcastThrottle:
         return True
 
 
+class RepeatThrottle:
+    """Decides which heartbeats carry a large field that receivers remember.
+
+    A change is sent several times, so that a broadcast includes it. Rare repetitions make up for losses.
+    """
+
+    N_SENDS, REPEAT_SECONDS = 4, 30.0
+
+    def __init__(self) -> None:
+        self._last_news: object = None
+        self._began, self._n_sent = float("-inf"), 0
+
+    def should_send(self, news: object, now: float) -> bool:
+        if news != self._last_news or now - self._began >= self.REPEAT_SECONDS:
+            self._last_news, self._began, self._n_sent = news, now, 0
+        self._n_sent += 1
+        return self._n_sent <= self.N_SENDS
+
+
 def seconds_to_next_beat(wall: float) -> float:
     """Return the delay until the next heartbeat, aligned to the wall clock.
 

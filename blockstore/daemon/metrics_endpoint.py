@@ -16,6 +16,7 @@ from blockstore.codec.prometheus import TEXT_TYPE, encode_metrics
 from blockstore.control.capacities import count_sharing
 from blockstore.control.health.class_space import class_metrics
 from blockstore.control.health.rebalancing import rebalancing_metrics
+from blockstore.control.health.space_usage import usage_metrics
 from blockstore.control.service import ControlPlane
 from blockstore.ids import DiskId
 from blockstore.metrics import Metric, gauge, with_labels
@@ -52,6 +53,9 @@ class MetricsEndpoint:
         file_systems = {disk: fragment_store.stats().file_system for disk, fragment_store in disks.items()}
         for disk, n_sharing in count_sharing(self._control.last_known_views, file_systems).items():
             yield with_labels(disks[disk].metrics(n_sharing), disk=disk)
+        for usage in health.space:
+            if usage.disk in disks:
+                yield with_labels(usage_metrics(usage), disk=usage.disk)
         for service in self._services:
             yield service.metrics()
         yield self._host.metrics()

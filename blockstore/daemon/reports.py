@@ -7,7 +7,7 @@ import resource
 from pathlib import Path
 
 from blockstore.codec.erasure import fastest_kernel
-from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_EVICTION
+from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_EVICTION, LEVEL_WITH_SPACE_USAGE
 from blockstore.codec.messages import Vitals
 from blockstore.codec.wire.disk_messages import DiskDependents, FetchDiskDependents, FetchNodeDependents
 from blockstore.control.capacities import count_sharing
@@ -49,6 +49,7 @@ def build_node_report(
     disk_states = classify_disks(views, live, suspect)
     unheard = control.heartbeats.links().unheard
     all_damaged = damaged | dict(item for report in peer_reports for item in report.damaged)
+    level, sizes = views.common_level(), tuple((disk, io.total_bytes) for disk, io in disk_set.ios.items())
     return NodeReport(
         used_bytes=tuple((disk, item.used_bytes) for disk, item in stats_by_disk.items()),
         suspect=own_suspect,
@@ -84,7 +85,8 @@ def build_node_report(
         ),
         connection_limit=backend.connections.find_reached_limit(now),
         unreachable=probes.unreachable,
-        impaired=probes.impaired if views.common_level() >= LEVEL_WITH_EVICTION else (),
+        impaired=probes.impaired if level >= LEVEL_WITH_EVICTION else (),
+        space=host.report_space(sizes) if level >= LEVEL_WITH_SPACE_USAGE else None,
     )
 
 

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from blockstore import config
 
+BUCKET_USABLE_SHARE, DEVICE_USABLE_SHARE = 0.8, 0.7
+"""The usable shares of docs/operating/sizing.md. File trees count as devices."""
+
 
 def reserve_bytes(capacity: int) -> int:
     """Return the space for deletes and for the control plane's log."""
@@ -22,3 +25,14 @@ def workspace_bytes(capacity: int) -> int:
 def band_bytes(capacity: int) -> int:
     """Return the headroom below which reclaiming starts, so that a moderate writer never waits."""
     return max(config.CHUNK_BYTES_MAX // 4, capacity // 50)
+
+
+def unusable_bytes(capacity: int) -> int:
+    """Return the reserve plus the workspace."""
+    return reserve_bytes(capacity) + workspace_bytes(capacity)
+
+
+def usable_bytes(capacity: int, bucket_share: float) -> int:
+    """Return how much data can be overwritten indefinitely, if `bucket_share` of it is in buckets."""
+    space_per_byte = bucket_share / BUCKET_USABLE_SHARE + (1 - bucket_share) / DEVICE_USABLE_SHARE
+    return max(0, min(round(capacity / space_per_byte), capacity - unusable_bytes(capacity)))

@@ -586,6 +586,11 @@ class DiskIo(Protocol):
         ...
 
     @property
+    def total_bytes(self) -> int:
+        """The size of the file system at the last call of `free_bytes`, or 0 if it is unknown."""
+        ...
+
+    @property
     def file_system(self) -> str:
         """An ID that is equal for the disks on one file system of one machine, or "" if it is unknown."""
         ...

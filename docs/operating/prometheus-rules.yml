@@ -76,7 +76,7 @@ groups:
           runbook_url: "file:///usr/share/blockstore/health.md#{{ $labels.code }}"
 
       - alert: BlockstoreSpaceLow
-        expr: max by (code, subject) (blockstore_health_fact{code=~"disk-full|disk-nearly-full|class-full|class-nearly-full", muted="no"}) == 1
+        expr: max by (code, subject) (blockstore_health_fact{code=~"disk-full|disk-nearly-full|usable-share-near|class-full|class-nearly-full", muted="no"}) == 1
         for: 5m
         labels:
           severity: warning

@@ -7,6 +7,7 @@ states the rules for all messages and re-exports these.
 from __future__ import annotations
 
 from blockstore.codec.access_key import is_access_key
+from blockstore.codec.wire.disk_messages import DiskUsage
 from blockstore.codec.wire.general_messages import Ok, Request, WireStruct
 from blockstore.codec.wire.mirror_messages import MirrorView
 from blockstore.ids import BY_NAME, DiskId, NodeId, RequestId, VolumeId
@@ -482,6 +483,7 @@ class Status(WireStruct, frozen=True, tag=73):
         rebalancing: The progress of rebalancing. None without a leader, or below feature level 5.
         classes: The space of each disk class. Empty if no disk has a class.
         mirrors: The volumes that are mirrored with a peer, with their lag and last error.
+        space: What the space of each disk is used for. Empty below feature level 7.
     """
 
     cluster: str
@@ -504,6 +506,7 @@ class Status(WireStruct, frozen=True, tag=73):
     rebalancing: Rebalancing | None = None
     classes: tuple[ClassStatus, ...] = ()
     mirrors: tuple[MirrorView, ...] = ()
+    space: tuple[DiskUsage, ...] = ()
 
 
 class FetchStatus(Request[Status], frozen=True, tag=72):

@@ -107,3 +107,53 @@ class ExchangeSpace(Request[SpaceStates], frozen=True, tag=272):
 
     node: NodeId
     offers: tuple[SpaceOffer, ...]
+
+
+class OwnedSpace(WireStruct, frozen=True):
+    """The bytes that the volumes of one node have on a disk. `DiskUsage` explains the fields."""
+
+    disk: DiskId
+    live_bytes: int = 0
+    retained_bytes: int = 0
+    reclaimable_bytes: int = 0
+    bucket_bytes: int = 0  # The part of the live and retained bytes that belongs to buckets.
+
+
+class SpaceReport(WireStruct, frozen=True):
+    """A node's contribution to `DiskUsage`."""
+
+    owned: tuple[OwnedSpace, ...] = ()
+    n_volumes: int = 0  # The number of volumes that `owned` covers.
+    file_system_bytes: tuple[tuple[DiskId, int], ...] = ()  # For the node's own disks. 0 if unknown.
+    is_slowed: bool = False  # Writes to its volumes have recently waited for reclaiming.
+
+
+@public("blockstore")
+class DiskUsage(WireStruct, frozen=True):
+    """An estimate of what the space of a disk is used for, including replicas and parity.
+
+    Attributes:
+        disk: The disk ID.
+        disk_class: The name of its class, or `"default"`.
+        live_bytes: The current data of all volumes, including object versions.
+        retained_bytes: The data that only snapshots and clones keep.
+        reclaimable_bytes: Overwritten and deleted data, which is reclaimed when writes need the space.
+        overhead_bytes: The rest of the used space, such as indexes, puts in progress and preallocated space.
+        reserved_bytes: The free space that is reserved for deletes and for reclaiming.
+        headroom_bytes: The remaining free space.
+        external_bytes: What other programs and the file system itself use. It is not part of the capacity.
+        usable_bytes: The usable share, below which `live_bytes + retained_bytes` should stay.
+        is_complete: False if some volumes have not been measured. Their bytes count as overhead.
+    """
+
+    disk: DiskId
+    disk_class: str
+    live_bytes: int
+    retained_bytes: int
+    reclaimable_bytes: int
+    overhead_bytes: int
+    reserved_bytes: int
+    headroom_bytes: int
+    external_bytes: int
+    usable_bytes: int
+    is_complete: bool

@@ -76,7 +76,7 @@ def build_status(context: CallContext, probe: VoterProbe | None = None) -> Statu
         volume_views(views),
         health.facts, health.sentence, health.severity, repairs_of(observed),
         observed.repair_bytes_per_second, safety.is_unfinished(), backups.backup_views(views),
-        level=views.common_level(), classes=health.classes,
+        level=views.common_level(), classes=health.classes, space=health.space,
         mirrors=mirror_records.list_mirrors(views, VolumeId(0), observed.wall).mirrors,
         rebalancing=health.rebalancing, machines=tuple(machines), machine_margins=health.machine_margins,
     )  # fmt: skip

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
-from blockstore.codec.messages import ClassStatus, Fact, MachineMargins, NodeStatus, Rebalancing
+from blockstore.codec.messages import ClassStatus, DiskUsage, Fact, MachineMargins, NodeStatus, Rebalancing
 from blockstore.control.health.checks.catalog import HEALTH_CODES, run_checks
 from blockstore.control.health.class_space import assess_classes
 from blockstore.control.health.findings import SEVERITIES
@@ -27,6 +27,7 @@ from blockstore.control.health.port_stop_rule import list_nodes, why_ports_forbi
 from blockstore.control.health.rebalancing import assess_rebalancing
 from blockstore.control.health.repair_obstacles import RepairObstacles
 from blockstore.control.health.safety import DataSafety, NodeReport
+from blockstore.control.health.space_usage import assess_space
 from blockstore.control.health.summary import FailureMargins, build_summary, format_volume_names
 from blockstore.control.state.views import Views
 from blockstore.errors import LastCopy, Unavailable
@@ -47,6 +48,7 @@ class Health:
     machine_margins: MachineMargins | None = None
     rebalancing: Rebalancing | None = None
     classes: tuple[ClassStatus, ...] = ()
+    space: tuple[DiskUsage, ...] = ()
 
 
 def assess_health(
@@ -59,12 +61,15 @@ def assess_health(
     safety = safety or observed.safety(views)
     outlook = FailureMargins.of(views, observed, safety)
     obstacles = RepairObstacles.of(views, observed, safety)
-    findings = list(run_checks(views, observed, safety, outlook, obstacles, parity))
+    space = assess_space(views, observed)
+    findings = list(run_checks(views, observed, safety, outlook, obstacles, parity, space))
     facts = tuple(_apply_mutes(views, finding.to_fact(), observed.wall) for finding in findings)
     sentence = build_summary(views, observed, outlook, obstacles, findings)
     severity = max((SEVERITIES[fact.severity] for fact in facts if not fact.muted_until), default=0)
     classes = assess_classes(views, observed.live, observed.reports)
-    return Health(facts, sentence, severity, outlook.machines, assess_rebalancing(views, observed), classes)
+    return Health(
+        facts, sentence, severity, outlook.machines, assess_rebalancing(views, observed), classes, space
+    )
 
 
 def _apply_mutes(views: Views, fact: Fact, now: float) -> Fact:

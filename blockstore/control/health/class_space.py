@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from blockstore import config
-from blockstore.codec.messages import ClassStatus
+from blockstore.codec.messages import ClassStatus, DiskUsage
 from blockstore.control.health.findings import Concern, Finding, HealthCode
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.state.class_guard import has_classes, is_usable
@@ -75,7 +75,7 @@ def _lacks_space(topology: Topology, policy: Policy, full: Collection[DiskId]) -
     return n_open < policy.min_write <= len(domains)
 
 
-def check_class_space(classes: Sequence[ClassStatus]) -> Iterator[Finding]:
+def check_class_space(classes: Sequence[ClassStatus], usages: Sequence[DiskUsage]) -> Iterator[Finding]:
     """Yield a finding for each full class, and then for each nearly full one."""
     for entry in sorted(classes, key=lambda entry: not entry.is_full):
         if entry.name == DEFAULT_CLASS:
@@ -88,14 +88,17 @@ def check_class_space(classes: Sequence[ClassStatus]) -> Iterator[Finding]:
                 "volumes to another class with `set-policy`."
             )
         doing = "Data never moves to another class by itself."
+        used = entry.used_bytes - sum(
+            usage.reclaimable_bytes for usage in usages if usage.disk_class == entry.name
+        )
         if entry.is_full:
             what = f"Disk class {entry.name} is full."
             impact = f"{affected} can fail with `NoSpace`. Reads and deletes still work."
             yield CLASS_FULL.finding(
                 entry.name, severity="warning", what=what, impact=impact, recovery=doing, action=advice
             )
-        elif entry.capacity_bytes and entry.used_bytes >= config.DISK_NEARLY_FULL * entry.capacity_bytes:
-            what = f"Disk class {entry.name} is {100 * entry.used_bytes // entry.capacity_bytes} % full."
+        elif entry.capacity_bytes and used >= config.DISK_NEARLY_FULL * entry.capacity_bytes:
+            what = f"Disk class {entry.name} is {100 * used // entry.capacity_bytes} % full."
             impact = f"{affected} will fail when it is full, even if other classes have space."
             yield CLASS_NEARLY_FULL.finding(
                 entry.name, severity="warning", what=what, impact=impact, recovery=doing, action=advice

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.files.control_record import VolumeRecord
-from blockstore.codec.messages import FaultTolerance, RepairFacts
+from blockstore.codec.messages import FaultTolerance, RepairFacts, SpaceReport
 from blockstore.control.health.impairments import evicted_disks
 from blockstore.control.state.group_table import topology_of
 from blockstore.control.state.views import Views
@@ -73,6 +73,7 @@ class NodeReport:
     inconsistent: tuple[tuple[VolumeId, int], ...] = ()  # volume, chunks whose wrong fragment is unknown
     connection_limit: tuple[int, bool] | None = None  # see `checks/connections.py`
     short: tuple[DiskId, ...] = ()  # short of space: see `node/disk/workspace.py`
+    space: SpaceReport | None = None  # see `space_usage.py`
 
     @property
     def serving(self) -> frozenset[VolumeId]:

@@ -118,11 +118,12 @@ class DiskRow:
     used: int
     capacity: int
     disk_class: str = ""
+    reclaimable: int = 0
 
     @property
     def usage(self) -> float:
-        """The used fraction of the disk's capacity, or 0 if the capacity is zero."""
-        return self.used / self.capacity if self.capacity else 0
+        """The fraction of the capacity that is used and not reclaimable, or 0 if the capacity is zero."""
+        return (self.used - self.reclaimable) / self.capacity if self.capacity else 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,6 +193,7 @@ def overview_page(overview: Overview, now: float) -> WebPage:
         "devices": [row for row in volumes if row.volume.kind == "block"],
         "nodes": _node_rows(status),
         "classes": status.classes,
+        "space": status.space,
         "schedules": _schedule_rows(overview, now),
         "backups": _backup_rows(overview, now),
         "mirrors": [_mirror_row(mirror, status) for mirror in status.mirrors],
@@ -262,8 +264,9 @@ def _node_row(node: NodeStatus, status: Status) -> NodeRow:
     address = "" if node.address.endswith(":0") else node.address  # An embedded store has no port.
     location = " · ".join(filter(None, (address, "/".join(node.zone))))
     classes = dict(node.disk_classes)
+    reclaimable = {usage.disk: usage.reclaimable_bytes for usage in status.space}
     disks = [
-        DiskRow(disk, _disk_badge(state), used, capacity, classes.get(disk, ""))
+        DiskRow(disk, _disk_badge(state), used, capacity, classes.get(disk, ""), reclaimable.get(disk, 0))
         for disk, capacity, used, state in node.disks
     ]
     return NodeRow(f"Node {node.node}", badges, location, disks)

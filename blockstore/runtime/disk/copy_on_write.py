@@ -95,6 +95,10 @@ class CopyOnWriteDisk:
         return FREE_BYTES
 
     @property
+    def total_bytes(self) -> int:
+        return 0
+
+    @property
     def file_system(self) -> str:
         """Always unknown, because the free space is not that of a file system."""
         return ""

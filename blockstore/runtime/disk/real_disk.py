@@ -126,6 +126,7 @@ class RealDisk:
     """A `DiskIo` on a real file system, created by `open_real_disk`."""
 
     def __init__(self, directory: Path, token: trio.lowlevel.TrioToken) -> None:
+        self.total_bytes = 0
         self._directory = directory.absolute()  # file paths are passed to other local processes
         self._path = str(self._directory)
         self.presence = DirectoryPresence(self._path)
@@ -225,6 +226,7 @@ class RealDisk:
                 stats = os.statvfs(self._path)
             finally:
                 self.check_present()  # A bare mount point has the space of its parent.
+        self.total_bytes = stats.f_blocks * stats.f_frsize
         return stats.f_bavail * stats.f_frsize
 
     @cached_property

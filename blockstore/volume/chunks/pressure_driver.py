@@ -36,6 +36,8 @@ WAITING_WRITES_MAX, WAITING_PAYLOAD_BYTES_MAX = 4_000, 32 * MiB
 """The bytes are half of what a server accepts from one connection, so deletes still arrive."""
 WRITE_WAIT_SECONDS_MAX = 10.0
 """A write is answered with `Busy` after this time, because its client may have given up."""
+SLOWED_SECONDS = 10.0
+"""How long the status reports that a write has waited for reclaiming."""
 
 OnAdmitted = Callable[[BlockStoreError | None], None]
 
@@ -87,6 +89,7 @@ class SpaceCoordinator:
         self._count_takeovers: Callable[[], int] = int
         self._takeovers_since, self._added_at = math.inf, -math.inf
         self.waited_seconds = 0.0
+        self._slowed_wall = -math.inf  # The monotonic clock of an idle store pauses.
         self._me, self._clock, self._network, self._nodes = me, clock, network, nodes
         self._full_disks = full_disks
         self._volumes: dict[VolumeId, Reclaimer] = {}
@@ -174,6 +177,11 @@ class SpaceCoordinator:
             if earlier[0] == key[0] and (keys if changed is None else keys & changed):
                 self._end_wait(earlier, reclaiming_error())
 
+    @property
+    def is_slowed(self) -> bool:
+        """Whether writes have recently waited for reclaiming, and not just for a disk's response."""
+        return abs(self._clock.wall() - self._slowed_wall) < SLOWED_SECONDS
+
     def is_holding(self, key: tuple[VolumeId, Hashable]) -> bool:
         return key in self._waiting
 
@@ -200,6 +208,9 @@ class SpaceCoordinator:
                 self._end_wait(key, None)
             elif now - write.since > WRITE_WAIT_SECONDS_MAX:
                 self._end_wait(key, reclaiming_error())
+        states = self.pressure.states.values()
+        if self._waiting and any(state.allowance_bytes <= 0 and state.expects_reclaiming for state in states):
+            self._slowed_wall = self._clock.wall()
 
     def _end_wait(self, key: tuple[VolumeId, Hashable], error: BlockStoreError | None) -> None:
         write = self._waiting.pop(key)

@@ -9,6 +9,7 @@ repairs. A request wakes its volume immediately (`service.py`).
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from itertools import chain
 
 import trio
@@ -18,6 +19,7 @@ from blockstore.codec.messages import RepairFacts
 from blockstore.ids import DiskId, NodeId, VolumeId
 from blockstore.placement.balance import is_uneven
 from blockstore.placement.fault_tolerance import DiskLocations
+from blockstore.runtime.loop.slices import Sliced, run_sliced
 from blockstore.volume.chunks.fault_tolerance import ChunkHealth, FaultToleranceCache, ToleranceGroups
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.maintenance.repair import BALANCE_SECONDS, find_disk_loads
@@ -25,6 +27,7 @@ from blockstore.volume.serving.activity import Phase
 from blockstore.volume.serving.hibernation import NEVER, Alarms, HibernationSummary, VolumeReport
 from blockstore.volume.serving.pacing import PacedQueue
 from blockstore.volume.serving.service import VolumeService
+from blockstore.volume.serving.space_survey import SpaceSurvey
 from blockstore.volume.serving.stats import quota_percents
 
 HIBERNATE_AFTER_SECONDS = 20.0
@@ -64,6 +67,8 @@ class HibernationManager:
         self._wall = float("-inf")
         self._balance_at = float("-inf")
         self._utilizations: dict[DiskId, float] = {}  # At the last check of the balance.
+        self._survey, self._is_surveying = SpaceSurvey(), False
+        self._nursery: trio.Nursery | None = None
 
     @property
     def n_hibernating(self) -> int:
@@ -79,6 +84,11 @@ class HibernationManager:
         """Record that a volume has been taken over or has changed its phase."""
         volume = service.record.volume
         self._volumes[volume] = service
+        self._survey.on_phase(
+            service.state,
+            is_bucket=service.record.kind == "bucket",
+            is_hibernating=phase is Phase.HIBERNATING,
+        )
         if phase is Phase.HIBERNATING:
             self._on_hibernating(volume, service)
         else:
@@ -119,6 +129,7 @@ class HibernationManager:
     def remove(self, volume: VolumeId) -> None:
         """Forget a volume whose owner has stopped."""
         self._volumes.pop(volume, None)
+        self._survey.remove(volume)
         self._active.pop(volume, None)
         self._forget_hibernation(volume)
         self._outdated.discard(volume)
@@ -138,6 +149,7 @@ class HibernationManager:
     async def run(self) -> None:
         """Watch for idle volumes and for work, until canceled."""
         async with trio.open_nursery() as nursery:
+            self._nursery = nursery
             nursery.start_soon(self._run_inspections)
             nursery.start_soon(self._run_wakes)
             while True:
@@ -297,6 +309,21 @@ class HibernationManager:
         """Return the volumes that are near their quota, with the used percentage of bytes and objects."""
         reports = self._reports()
         return tuple((volume, *report.near_quota) for volume, report in reports if any(report.near_quota))
+
+    def update_survey(self) -> SpaceSurvey:
+        """Update and return the survey. Work beyond one slice continues in the background."""
+        nursery = self._nursery  # Without children, it has been closed.
+        if not self._is_surveying and nursery is not None and nursery.child_tasks:
+            work = self._survey.update(self._services.clock.wall())
+            with suppress(StopIteration):
+                next(work)
+                self._is_surveying = True
+                nursery.start_soon(self._finish_survey, work)
+        return self._survey
+
+    async def _finish_survey(self, work: Sliced[None]) -> None:
+        await run_sliced(work)
+        self._is_surveying = False
 
     def verifying(self) -> tuple[VolumeId, ...]:
         """Return the volumes whose first inventory has not ended. None of them is hibernating."""

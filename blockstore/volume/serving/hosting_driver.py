@@ -19,7 +19,7 @@ import trio
 
 from blockstore import config
 from blockstore.codec.files.control_record import VolumeRecord, encode_record
-from blockstore.codec.messages import AcceptLoss, Compare, Ok, RepairFacts, VolumeCall
+from blockstore.codec.messages import AcceptLoss, Compare, Ok, RepairFacts, SpaceReport, VolumeCall
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.assignment import OwnerChange, move_transaction, plan_handover
 from blockstore.control.health.impairments import evicted_nodes
@@ -192,6 +192,13 @@ class VolumeHost:
     def repairs(self) -> tuple[RepairFacts, ...]:
         """Return the repair statistics of the volumes that have fragments to rebuild or move."""
         return self._hibernation.repairs()
+
+    def report_space(self, file_system_bytes: tuple[tuple[DiskId, int], ...]) -> SpaceReport:
+        """Return the latest estimate of what the volumes keep on each disk."""
+        survey = self._hibernation.update_survey()
+        return SpaceReport(
+            survey.totals(), survey.n_measured, file_system_bytes, self._services.space.is_slowed
+        )
 
     def metrics(self) -> Iterator[Metric]:
         """Yield the Prometheus metrics of the volumes that this node owns."""

@@ -13,6 +13,17 @@ from blockstore.formatting import format_size
 from blockstore_cli.output import format_table, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
 
+USES = {
+    "live_bytes": "Live data",
+    "retained_bytes": "Only in snapshots and clones",
+    "reclaimable_bytes": "Reclaimable",
+    "overhead_bytes": "Indexes and overhead",
+    "reserved_bytes": "Reserves",
+    "headroom_bytes": "Free beyond the reserves",
+    "external_bytes": "Other programs",
+}
+"""The fields of `DiskUsage` that add up to the size of the file system, and their labels."""
+
 
 @click.command("df", cls=StoreCommand, epilog=example("blockstore df"))
 def df() -> None:
@@ -20,6 +31,9 @@ def df() -> None:
 
     Disks without a class form the class `default`. A second table estimates how much more data fits under
     each storage policy in use, after redundancy. Policies of the same class share that space.
+
+    A third table estimates where the space went: to live data, snapshots and clones, reclaimable garbage,
+    overhead, reserves and other programs.
     """
     with settings().open() as store:
         status = store.status()
@@ -35,7 +49,33 @@ def df() -> None:
         {"policy": text, "size_bytes": total, "available_bytes": free}
         for text, (total, free) in spaces.items()
     ]
-    print_result({"classes": classes_report(classes), "policies": policies}, "\n\n".join(tables))
+    usages = [_sum_usage(status.space, entry.name) for entry in classes] if status.space else []
+    tables.append(_format_usage(usages))
+    report = {"classes": classes_report(classes), "policies": policies, "estimated_usage": usages}
+    print_result(report, "\n\n".join(tables))
+
+
+def _sum_usage(disks: Sequence[blockstore.DiskUsage], disk_class: str) -> dict[str, Any]:
+    members = [disk for disk in disks if disk.disk_class == disk_class]
+    sums = {field: sum(getattr(disk, field) for disk in members) for field in (*USES, "usable_bytes")}
+    return {"class": disk_class, **sums, "complete": all(disk.is_complete for disk in members)}
+
+
+def _format_usage(usages: Sequence[dict[str, Any]]) -> str:
+    """Format one column per class, and compare the data of each class with its usable share."""
+    if not usages:
+        return "To see what uses the space, upgrade all nodes."
+    names = [usage["class"] for usage in usages]
+    rows = [(label, *(format_size(usage[field]) for usage in usages)) for field, label in USES.items()]
+    lines = [format_table(("ESTIMATED USE", *names), rows, right=",".join(names)), ""]
+    for usage in usages:
+        needed = format_size(usage["live_bytes"] + usage["retained_bytes"])
+        where = f" in class {usage['class']}" if len(usages) > 1 else ""
+        usable = format_size(usage["usable_bytes"])
+        lines.append(f"Live data, snapshots and clones take {needed} of the usable {usable}{where}.")
+    if not all(usage["complete"] for usage in usages):
+        lines.append("Some volumes have not been measured yet. Their data counts as overhead.")
+    return "\n".join(lines)
 
 
 def classes_report(classes: Sequence[blockstore.ClassStatus]) -> list[dict[str, Any]]:

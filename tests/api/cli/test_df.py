@@ -42,3 +42,17 @@ def test_classes_appear_once_a_disk_has_one(
         assert [disk["class"] for disk in node["disks"]] == ["default", "default", "hdd"]
         for command in ("df", "cluster status", "node show 1"):
             assert {"CLASS", "default", "hdd"} <= set(output(command).split())
+
+
+def test_reopened_store_shows_what_snapshots_keep(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    with blockstore.open(tmp_path / "store") as store:
+        bucket = store.create_bucket("photos")
+        for name in "abcdef":
+            bucket.put(name, bytes(2**20))
+        bucket.delete("a")
+        bucket.snapshot("before")
+        bucket.delete_many(["b", "c"])
+    assert main.run(["df", "--json", "--store", str(tmp_path / "store")]) == 0
+    [usage] = json.loads(capsys.readouterr().out)["estimated_usage"]
+    assert [round(usage[f"{use}_bytes"] / 2**20) for use in ("live", "retained", "reclaimable")] == [3, 2, 1]
+    assert usage["complete"]

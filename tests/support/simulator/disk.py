@@ -91,6 +91,7 @@ class SimDisk:
         self._path = path
         self.capacity_bytes = capacity_bytes
         self.file_system = ""
+        self.total_bytes = 0
         self.latency_seconds = latency_seconds
         self.more_seconds = 0.0
         """Extra latency of every access."""

@@ -8,7 +8,6 @@ from dataclasses import replace
 
 import pytest
 
-from blockstore import config
 from blockstore.admin.diagnosis import (
     DiagnosticFinding,
     DiskDirectoryInfo,
@@ -67,7 +66,7 @@ def test_machine_findings(check: str, changes: dict[str, object], verdict: str, 
     assert bool(result.next_step) == (verdict != "ok")
 
 
-RESERVE = max(config.DISK_RESERVE_BYTES_MIN, 1_000 * GiB // config.DISK_RESERVE_SHARE)
+RESERVE = 12 * GiB  # Of 1,000 GiB, including the workspace.
 
 
 @pytest.mark.parametrize(
@@ -86,6 +85,14 @@ def test_free_space_thresholds(free: int, verdict: str) -> None:
         verdict,
         True,
     )
+
+
+@pytest.mark.parametrize(
+    ("free", "garbage", "verdict"), [(11, 200, "ok"), (11, 50, "advice"), (9, 200, "problem")]
+)
+def test_garbage_counts_as_free_space(free: int, garbage: int, verdict: str) -> None:
+    disk = DiskDirectoryInfo("/a", free * GiB, 1_000 * GiB, reclaimable_bytes=garbage * GiB)
+    assert of(check_disks([disk]), "free-space").verdict == verdict
 
 
 def test_every_disk_is_checked() -> None:

@@ -27,7 +27,7 @@ class FakeHost:
 def scraped(has_started: bool = True) -> MetricsEndpoint:
     async def fetch_verdict() -> Any:
         await trio.lowlevel.checkpoint()
-        return SimpleNamespace(rebalancing=None, classes=())
+        return SimpleNamespace(rebalancing=None, classes=(), space=())
 
     control = SimpleNamespace(
         me=NodeId(3),

@@ -130,7 +130,7 @@ PURE_MODULES = {
     "volume/memory": "budget cache_pool chunk_keys shares",
     "volume/serving": """
         audit authorization hibernation history hosting listing lookups owner_lease pacing promises published
-        read_leases requests settings stats watch
+        read_leases requests settings space_survey stats watch
     """,
 }
 """The modules that perform no I/O, by folder. `*` stands for all modules of the folder itself."""

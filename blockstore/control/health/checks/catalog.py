@@ -5,8 +5,9 @@ Every code is explained in docs/reference/health.md, which a test compares with 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
+from blockstore.codec.messages import DiskUsage
 from blockstore.control.health import class_space, data_ports, links
 from blockstore.control.health.checks import (
     archives,
@@ -56,6 +57,7 @@ def run_checks(
     outlook: FailureMargins,
     obstacles: RepairObstacles,
     parity: Callable[[str], int],
+    usages: Sequence[DiskUsage],
 ) -> Iterable[Finding]:
     """Yield the results of all health checks that found something to report.
 
@@ -99,9 +101,10 @@ def run_checks(
     yield from limit_findings(shared_machines.check_volume_spread(views, safety))
     yield from shared_machines.check_machine_names(views)
     yield from class_space.check_class_space(
-        class_space.assess_classes(views, observed.live, observed.reports)
+        class_space.assess_classes(views, observed.live, observed.reports), usages
     )
-    yield from space.check_free_space(views, observed)
+    yield from space.check_free_space(views, observed, usages)
+    yield from space.check_slowed_writes(observed)
     near_quota = (entry for node in sorted(observed.live) for entry in report_of(observed, node).near_quota)
     yield from limit_findings(quotas.check_quotas(views, near_quota))
     yield from redundancy.check_single_copy(views, parity)

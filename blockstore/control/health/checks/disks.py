@@ -13,7 +13,7 @@ from blockstore.control.health.findings import Concern, Finding, HealthCode, sev
 from blockstore.control.state.views import Views
 from blockstore.formatting import format_size
 from blockstore.ids import DiskId, NodeId
-from blockstore.placement.reserves import reserve_bytes, workspace_bytes
+from blockstore.placement.reserves import unusable_bytes
 
 DISK_MISSING = HealthCode("disk-missing", "disk", Concern.DISKS, headline="")
 DISK_LEAVING = HealthCode("disk-leaving", "disk", Concern.UPKEEP, headline="Disk {} is being removed.")
@@ -90,18 +90,13 @@ def is_near_reserve(disk: DiskRecord, used: int) -> bool:
     Such a disk is full whenever open chunks have allocated space in advance, so it may refuse a write and
     report free space a moment later.
     """
-    return disk.capacity - used < _reserve_bytes(disk) + config.CHUNK_BYTES_MAX
-
-
-def _reserve_bytes(disk: DiskRecord) -> int:
-    return reserve_bytes(disk.capacity) + workspace_bytes(disk.capacity)
+    return disk.capacity - used < unusable_bytes(disk.capacity) + config.CHUNK_BYTES_MAX
 
 
 def describe_nearly_full(disk: DiskRecord, used: int) -> str:
     """Return the impact of a nearly full disk on writes."""
-    reserve = (
-        f"its last {format_size(_reserve_bytes(disk))} are reserved for deletes and for reclaiming space"
-    )
+    size = format_size(unusable_bytes(disk.capacity))
+    reserve = f"its last {size} are reserved for deletes and for reclaiming space"
     if is_near_reserve(disk, used):
         return (
             f"Writes that need this disk may already fail with `NoSpace`, because {reserve}. Reads and "

@@ -1,15 +1,18 @@
-"""Health checks for disks that are full or nearly full."""
+"""Health checks for disks that are full or nearly full, and for writes that wait for space."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from blockstore import config
+from blockstore.codec.files.control_record import DiskRecord
+from blockstore.codec.messages import DiskUsage
 from blockstore.control.health.checks.disks import describe_nearly_full, is_near_reserve
 from blockstore.control.health.findings import Concern, Finding, HealthCode
 from blockstore.control.health.observation import ClusterObservation, report_of
 from blockstore.control.state.views import Views
+from blockstore.formatting import format_size
 
 DISK_FULL = HealthCode(
     "disk-full",
@@ -25,14 +28,31 @@ DISK_NEARLY_FULL = HealthCode(
     headline="Disk {} is nearly full.",
     remedy="Add disks or delete data.",
 )
+USABLE_SHARE_NEAR = HealthCode(
+    "usable-share-near",
+    "disk",
+    Concern.SPACE,
+    headline="Disk {} has little space left for more data.",
+    remedy="Add disks, or delete data or snapshots.",
+)
+WRITES_SLOWED = HealthCode(
+    "writes-slowed", "node", Concern.SPEED, headline="Writes are slowed while space is reclaimed."
+)
+
+WARNING_MARGIN = 0.05
+"""The fraction of a disk's capacity by which the warning precedes the usable share."""
 
 
-def check_free_space(views: Views, observed: ClusterObservation) -> Iterable[Finding]:
-    """Yield a health finding for each full or nearly full disk of a live node."""
+def check_free_space(
+    views: Views, observed: ClusterObservation, usages: Sequence[DiskUsage]
+) -> Iterable[Finding]:
+    """Yield a health finding for each full or nearly full disk of a live node. Garbage counts as free."""
+    by_disk = {usage.disk: usage for usage in usages}
     for node in sorted(observed.live):
         report = report_of(observed, node)
-        for disk, used in report.used_bytes:
-            record = views.disk(disk)
+        for disk, allocated in report.used_bytes:
+            record, usage = views.disk(disk), by_disk.get(disk)
+            used = allocated - (usage.reclaimable_bytes if usage else 0)
             if disk in report.full:
                 yield DISK_FULL.finding(
                     disk,
@@ -55,3 +75,34 @@ def check_free_space(views: Views, observed: ClusterObservation) -> Iterable[Fin
                     recovery="The space of deleted and overwritten data is reclaimed when writes need it.",
                     action="Add disks or nodes, or delete data.",
                 )
+            elif record is not None and usage is not None:
+                yield from _check_usable_share(record, usage)
+
+
+def _check_usable_share(disk: DiskRecord, usage: DiskUsage) -> Iterable[Finding]:
+    needed = usage.live_bytes + usage.retained_bytes
+    if needed and needed >= usage.usable_bytes - WARNING_MARGIN * disk.capacity:
+        retained = f" Only snapshots and clones keep {format_size(usage.retained_bytes)} of that data."
+        yield USABLE_SHARE_NEAR.finding(
+            disk.disk,
+            severity="warning",
+            what=f"Disk {disk.disk} of node {disk.node} holds about {format_size(needed)} of data, and its "
+            f"usable share is {format_size(usage.usable_bytes)}.{retained if usage.retained_bytes else ''}",
+            impact="Beyond the usable share, writes become much slower and may fail with `NoSpace`.",
+            recovery="Reclaiming cannot free this space, because the data is still in use.",
+            action="Add disks or nodes, or delete data or snapshots. `blockstore df` shows the usage.",
+        )
+
+
+def check_slowed_writes(observed: ClusterObservation) -> Iterable[Finding]:
+    """Yield a finding for each node whose writes wait for reclaiming. That is normal, and no warning."""
+    for node in sorted(observed.live):
+        if (space := report_of(observed, node).space) is not None and space.is_slowed:
+            yield WRITES_SLOWED.finding(
+                node,
+                severity="info",
+                what=f"Writes to the volumes of node {node} are slowed while space is reclaimed.",
+                impact="Writes take longer. Reads and deletes do not wait.",
+                recovery="Writes proceed as fast as overwritten and deleted data is reclaimed.",
+                action="For faster writes, add disks or delete data.",
+            )

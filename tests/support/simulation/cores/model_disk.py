@@ -95,6 +95,7 @@ class ModelDisk:
         self.is_full = False
         self.is_out_of_space = False
         self.file_system = ""
+        self.total_bytes = 0
         self.n_files_max = 512
         self.syncs_to_fail = 0
         self.n_syncs = 0
