@@ -8,16 +8,51 @@ docs/design/space.md.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Hashable, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import NamedTuple
 
 from blockstore.codec.messages import SpaceOffer, SpaceState
-from blockstore.ids import DiskId
+from blockstore.ids import DiskId, VolumeId
 from blockstore.volume.chunks.victims import ReclaimPlan
 
 STATE_FRESH_SECONDS = 0.25
 """A write waits for the next exchange if the last response is this much older than the write."""
+TAKEOVER_DELAY_SECONDS = 1.0
+"""Takeovers count as an offer after this time. Each offer postpones the refusals of a full store."""
+PENDING_SECONDS_MAX = 60.0
+
+WriteKey = tuple[VolumeId, Hashable]
+
+
+def find_overtaken(
+    waiting: Iterable[tuple[WriteKey, frozenset[bytes]]], key: WriteKey, changed: frozenset[bytes] | None
+) -> list[WriteKey]:
+    """Return the earlier writes to the index keys that a request changes, or to any if those are unknown.
+
+    `waiting` holds the writes and their index keys in order of arrival. The result must be refused, because a
+    write that its client has given up must not undo a later one. A client that still waits retries.
+    """
+    return [
+        earlier
+        for earlier, keys in takewhile(lambda write: write[0] != key, waiting)
+        if earlier[0] == key[0] and (keys if changed is None else keys & changed)
+    ]
+
+
+class PendingWork:
+    """Work that may free space. Writes wait for it until it has not advanced for `PENDING_SECONDS_MAX`."""
+
+    def __init__(self, delay_seconds: float = 0.0) -> None:
+        self.advanced_at = -math.inf
+        self.is_awaited = False
+        self._delay_seconds, self._since = delay_seconds, math.inf
+
+    def observe(self, now: float, *, is_pending: bool) -> None:
+        since = self._since = min(self._since, now) if is_pending else math.inf
+        until = max(since, self.advanced_at) + PENDING_SECONDS_MAX
+        self.is_awaited = since + self._delay_seconds <= now < until
 
 
 class SpaceNeed(NamedTuple):
@@ -42,8 +77,8 @@ class SpacePressure:
         self.states: dict[DiskId, SpaceState] = {}
         self.current: ReclaimPass | None = None
         """The pass that runs or waits for its leases."""
-        self.has_unknown_garbage = False
-        """Whether volumes cannot make plans yet, because they are being taken over."""
+        self.takeovers = PendingWork(TAKEOVER_DELAY_SECONDS)
+        """Volumes that are being taken over may have garbage, but cannot make plans yet."""
         self._heard_at: dict[DiskId, float] = {}
         self._allowances: dict[DiskId, int] = {}
         self._reclaimable = frozenset[DiskId]()
@@ -142,4 +177,4 @@ class SpacePressure:
                 # A pass that holds a lease goes first, because that disk is idle while it waits.
                 cost = plan.cost if disk == min(plan.leased_disks & self.short) else 0.0
                 return SpaceOffer(disk, True, is_writing, current.number, cost, plan.chunks, current.progress)
-        return SpaceOffer(disk, can_reclaim or self.has_unknown_garbage, is_writing)
+        return SpaceOffer(disk, can_reclaim or self.takeovers.is_awaited, is_writing)

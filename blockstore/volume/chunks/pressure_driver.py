@@ -6,10 +6,9 @@ All owners of a node share it. Its task exists only while some disk of the clust
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from itertools import takewhile
 from typing import NamedTuple, Protocol
 
 import trio
@@ -21,7 +20,13 @@ from blockstore.errors import BlockStoreError, Busy
 from blockstore.ids import DiskId, MiB, NodeId, VolumeId
 from blockstore.runtime.deadlines import Attempt
 from blockstore.runtime.interfaces import Address, Clock, Network, RpcResponse
-from blockstore.volume.chunks.pressure import STATE_FRESH_SECONDS, SpaceNeed, SpacePressure
+from blockstore.volume.chunks.pressure import (
+    STATE_FRESH_SECONDS,
+    SpaceNeed,
+    SpacePressure,
+    WriteKey,
+    find_overtaken,
+)
 from blockstore.volume.chunks.victims import ReclaimPlan
 
 URGENT_EXCHANGE_SECONDS = 0.02
@@ -29,8 +34,6 @@ URGENT_EXCHANGE_SECONDS = 0.02
 IDLE_EXCHANGE_SECONDS = 1.0
 EXCHANGE_SECONDS_MAX = 4.0
 REPLAN_SECONDS = 0.5
-TAKEOVER_OFFER_SECONDS = 1.0, 60.0
-"""Pending takeovers count as an offer after the first time, until none has ended for the second."""
 VOLUMES_PER_STEP = 32
 WAITING_WRITES_MAX, WAITING_PAYLOAD_BYTES_MAX = 4_000, 32 * MiB
 """The bytes are half of what a server accepts from one connection, so deletes still arrive."""
@@ -87,13 +90,12 @@ class SpaceCoordinator:
         self.pressure = SpacePressure()
         self._nursery: trio.Nursery | None = None
         self._count_takeovers: Callable[[], int] = int
-        self._takeovers_since, self._added_at = math.inf, -math.inf
         self.waited_seconds = 0.0
         self._slowed_wall = -math.inf  # The monotonic clock of an idle store pauses.
         self._me, self._clock, self._network, self._nodes = me, clock, network, nodes
         self._full_disks = full_disks
         self._volumes: dict[VolumeId, Reclaimer] = {}
-        self._waiting: dict[tuple[VolumeId, Hashable], _WaitingWrite] = {}  # In order of arrival.
+        self._waiting: dict[WriteKey, _WaitingWrite] = {}  # In order of arrival.
         self._waiting_bytes = 0
         self._peers: dict[Address, _PeerExchange] = {}
         self._changed = trio.Event()
@@ -119,7 +121,7 @@ class SpaceCoordinator:
             nursery.start_soon(self._run)
 
     def add(self, volume: VolumeId, reclaimer: Reclaimer) -> None:
-        self._volumes[volume], self._added_at = reclaimer, self._clock.now()
+        self._volumes[volume], self.pressure.takeovers.advanced_at = reclaimer, self._clock.now()
 
     def remove(self, volume: VolumeId, reclaimer: Reclaimer, error: BlockStoreError) -> None:
         """Forget a volume whose owner has stopped, and fail its waiting writes."""
@@ -136,7 +138,7 @@ class SpaceCoordinator:
 
     def hold(
         self,
-        key: tuple[VolumeId, Hashable],
+        key: WriteKey,
         find_need: Callable[[float], SpaceNeed],
         on_admitted: OnAdmitted,
         payload_bytes: int = 0,
@@ -167,22 +169,18 @@ class SpaceCoordinator:
         self._waiting_bytes += payload_bytes
         return True
 
-    def overtake(self, key: tuple[VolumeId, Hashable], changed: frozenset[bytes] | None) -> None:
-        """Refuse the earlier writes to the index keys that a request changes, or to any if those are unknown.
-
-        A write that its client has given up must not undo a later one. A client that still waits retries.
-        """
-        for earlier in list(takewhile(key.__ne__, self._waiting)):
-            keys = self._waiting[earlier].changed
-            if earlier[0] == key[0] and (keys if changed is None else keys & changed):
-                self._end_wait(earlier, reclaiming_error())
+    def overtake(self, key: WriteKey, changed: frozenset[bytes] | None) -> None:
+        """Refuse the waiting writes that could undo a request which proceeds now."""
+        waiting = ((earlier, write.changed) for earlier, write in self._waiting.items())
+        for earlier in find_overtaken(waiting, key, changed):
+            self._end_wait(earlier, reclaiming_error())
 
     @property
     def is_slowed(self) -> bool:
         """Whether writes have recently waited for reclaiming, and not just for a disk's response."""
         return abs(self._clock.wall() - self._slowed_wall) < SLOWED_SECONDS
 
-    def is_holding(self, key: tuple[VolumeId, Hashable]) -> bool:
+    def is_holding(self, key: WriteKey) -> bool:
         return key in self._waiting
 
     def is_reclaiming(self, disks: Iterable[DiskId]) -> bool:
@@ -212,7 +210,7 @@ class SpaceCoordinator:
         if self._waiting and any(state.allowance_bytes <= 0 and state.expects_reclaiming for state in states):
             self._slowed_wall = self._clock.wall()
 
-    def _end_wait(self, key: tuple[VolumeId, Hashable], error: BlockStoreError | None) -> None:
+    def _end_wait(self, key: WriteKey, error: BlockStoreError | None) -> None:
         write = self._waiting.pop(key)
         self._waiting_bytes -= write.payload_bytes
         self.waited_seconds += self._clock.now() - write.since
@@ -235,9 +233,7 @@ class SpaceCoordinator:
     async def _plan(self) -> None:
         began, plans = self._clock.now(), list[ReclaimPlan]()
         self._plan_at = began + REPLAN_SECONDS
-        self._takeovers_since = min(self._takeovers_since, began) if self._count_takeovers() else math.inf
-        since, (delay, limit) = self._takeovers_since, TAKEOVER_OFFER_SECONDS
-        self.pressure.has_unknown_garbage = since + delay <= began < max(since, self._added_at) + limit
+        self.pressure.takeovers.observe(began, is_pending=self._count_takeovers() > 0)
         for n_asked, volume in enumerate(list(self._volumes), 1):
             if volume in self._volumes:
                 plans += await self._volumes[volume].make_plans(self.pressure.short, self.pressure.states)
@@ -283,7 +279,7 @@ class SpaceCoordinator:
             peer = self._peers[address]
             # Without a fresh state, a plan that does not fit would never be reconsidered.
             is_due = now - peer.sent_at >= 0.9 * interval and bool(
-                self._volumes or self._waiting or pressure.has_unknown_garbage
+                self._volumes or self._waiting or pressure.takeovers.is_awaited
             )
             if not peer.is_in_flight and (is_due or _terms_of(offers) != _terms_of(peer.offers)):
                 peer.offers, peer.sent_at, peer.is_in_flight = tuple(offers), now, True

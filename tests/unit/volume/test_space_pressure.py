@@ -10,7 +10,7 @@ from blockstore.node.disk.workspace import OFFER_SECONDS, MeasuredSpace, SpaceUs
 from blockstore.placement.policy import Policy
 from blockstore.placement.reserves import workspace_bytes
 from blockstore.volume.chunks.entry import DATA, ChunkEntry
-from blockstore.volume.chunks.pressure import SpaceNeed, SpacePressure
+from blockstore.volume.chunks.pressure import SpaceNeed, SpacePressure, find_overtaken
 from blockstore.volume.chunks.victims import assess, choose_target, plan_pass
 
 CAPACITY, CHUNK = 2 * GiB, 64 * MiB
@@ -104,6 +104,40 @@ def test_unreachable_disk_delays_no_write():
     assert not pressure.try_admit(SpaceNeed((1,), 1), 0, NONE)
     pressure.on_response((1,), (), 0)
     assert pressure.try_admit(SpaceNeed((1,), 1), 60, NONE)
+
+
+@pytest.mark.parametrize(
+    ("request_name", "changed", "overtaken"),
+    [
+        ("new", {b"a"}, ["first", "last"]),
+        ("new", set(), []),
+        ("new", None, ["first", "other key", "last"]),
+        ("first", {b"a"}, []),
+        ("last", {b"a"}, ["first"]),
+    ],
+)
+def test_request_overtakes_only_earlier_writes_to_its_keys(request_name, changed, overtaken):
+    waiting = {
+        (1, "first"): {b"a", b"b"},
+        (2, "other volume"): {b"a"},
+        (1, "grant"): NONE,
+        (1, "other key"): {b"c"},
+        (1, "last"): {b"a"},
+    }
+    assert [name for _, name in find_overtaken(waiting.items(), (1, request_name), changed)] == overtaken
+
+
+def test_takeovers_count_as_an_offer_while_they_advance():
+    pressure = SpacePressure()
+
+    def offers(now, is_pending=True):
+        pressure.takeovers.observe(now, is_pending=is_pending)
+        return pressure.offer_for(1, is_writing=False).can_reclaim
+
+    assert [offers(now) for now in (0, 1, 59, 60)] == [False, True, True, False]
+    pressure.takeovers.advanced_at = 70
+    assert [offers(129), offers(130)] == [True, False]
+    assert [offers(131, is_pending=False), offers(132), offers(133)] == [False, False, True]
 
 
 class ClusterModel:
