@@ -5,6 +5,7 @@
     python -m tests.search.simulation --minutes 60        fresh seeds until the time is over
     python -m tests.search.simulation --cover 1-200       seeds that cover what the fixed seeds miss
     python -m tests.search.simulation --cover-retiring 1-200      a seed that retires both kinds of chunks
+    python -m tests.search.simulation --space --minutes 60        seeds that overwrite small, full disks
 
 Exit 0: no violation. Exit 1: violations, each with the command that shows how it came about, or a search for
 coverage that found too little."""
@@ -22,6 +23,7 @@ from tests.support.simulation.coverage import COVERING_SEEDS, RETIRED_PURPOSES, 
 from tests.support.simulation.parallel import N_PROCESSES, run_shares, share_seeds
 from tests.support.simulation.report import SeedTotals, show
 from tests.support.simulation.seed import run_seed
+from tests.support.simulation.space.seed import run_space_seed
 
 
 def main() -> int:
@@ -42,16 +44,19 @@ def main() -> int:
     parser.add_argument(
         "--processes", type=int, default=N_PROCESSES, help="number of worker processes (default: %(default)s)"
     )
+    parser.add_argument("--space", action="store_true", help="run the seeds that check invariant 22")
     options = parser.parse_args()
+    if options.space and (options.cover or options.cover_retiring):
+        parser.error("--space needs --seed, --seeds or --minutes")
     if options.seed is not None:
-        return _trace_seed(options.seed)
+        return _trace_seed(options.seed, is_space=options.space)
     if options.seeds is not None:
-        return _run_many(_seed_range(options.seeds), options.processes)
+        return _run_many(_seed_range(options.seeds), options.processes, is_space=options.space)
     if options.cover is not None:
         return _search_coverage(_seed_range(options.cover), options.processes)
     if options.cover_retiring is not None:
         return _search_retiring(_seed_range(options.cover_retiring))
-    return _run_many(_fresh(options.minutes, options.first_seed), options.processes)
+    return _run_many(_fresh(options.minutes, options.first_seed), options.processes, is_space=options.space)
 
 
 def _seed_range(text: str) -> range:
@@ -68,16 +73,17 @@ def _fresh(minutes: float, first: int | None) -> Iterator[int]:
     return itertools.takewhile(lambda _: time.monotonic() < until, itertools.count(first))
 
 
-def _trace_seed(seed: int) -> int:
-    outcome = run_seed(seed, lambda when, machine, message: print(f"{when:9.4f} {machine:9} {message}"))
-    print(show(outcome))
+def _trace_seed(seed: int, *, is_space: bool) -> int:
+    run = run_space_seed if is_space else run_seed
+    outcome = run(seed, lambda when, machine, message: print(f"{when:9.4f} {machine:9} {message}"))
+    print(show(outcome, is_space=is_space))
     return 1 if outcome.violations else 0
 
 
-def _run_many(seeds: Iterable[int], n_processes: int) -> int:
+def _run_many(seeds: Iterable[int], n_processes: int, *, is_space: bool) -> int:
     total = SeedTotals()
-    for outcome in run_shares(share_seeds(seeds, n_processes)):
-        print(show(outcome), flush=True)
+    for outcome in run_shares(share_seeds(seeds, n_processes), run_space_seed if is_space else run_seed):
+        print(show(outcome, is_space=is_space), flush=True)
         total.add(outcome)
     print(total.summary())
     return 1 if total.failed else 0

@@ -84,7 +84,14 @@ ROWS: tuple[tuple[Proof, ...], ...] = (
         Proof(
             "cores",
             ("-m", "tests.search.cores", "--processes", "1"),
-            share=0.3,
+            share=0.2,
+            n_lines=8,
+            seed_option="--first-seed",
+        ),
+        Proof(
+            "space",
+            ("-m", "tests.search.simulation", "--space", "--processes", "1"),
+            share=0.1,
             n_lines=8,
             seed_option="--first-seed",
         ),

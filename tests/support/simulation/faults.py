@@ -71,9 +71,10 @@ class ClusterFaultInjector:
         self._waiting: list[tuple[SimNode, type, int, trio.Event]] = []
         self._stopping: dict[SimNode, None] = {}  # Nodes whose clocks stop intermittently.
         self._faulted_nodes: dict[SimNode, None] = {}  # Nodes that are offline or restarting.
-        self._n_lasting = 0
+        self.active: list[Kind] = []
+        """The faults that last or wait for their trigger."""
         self.administrator = SimOperator(
-            cluster, plan, watch, store, policies, self._faulted_nodes, lambda: self._n_lasting > 1
+            cluster, plan, watch, store, policies, self._faulted_nodes, lambda: len(self.active) > 1
         )
         if plan.victim:
             victim = cluster.node(plan.victim)
@@ -99,7 +100,7 @@ class ClusterFaultInjector:
                     disk.heal()
 
     async def _inject(self, fault: PlannedFault) -> None:
-        self._n_lasting += 1
+        self.active.append(fault.kind)
         try:
             sim_node = self._choose(fault)
             if fault.moment >= 0:
@@ -108,7 +109,7 @@ class ClusterFaultInjector:
             self.counts[fault.kind] = self.counts.get(fault.kind, 0) + 1
             await self._fault_handlers()[fault.kind](sim_node, fault)
         finally:
-            self._n_lasting -= 1
+            self.active.remove(fault.kind)
             if fault.kind in NODE_KINDS:
                 self._one_at_a_time.release_on_behalf_of(fault)
 

@@ -29,6 +29,7 @@ from blockstore.volume.journal.shortfall import Shortfall
 from blockstore.volume.journal.state import VolumeState
 from blockstore.volume.journal.writer_driver import is_full
 from blockstore.volume.serving.owner_lifecycle import VolumeOwner
+from blockstore.volume.serving.service import VolumeService
 from tests.support.simulation.cluster import SimCluster, SimNode
 from tests.support.simulation.cores.history import InvariantViolation
 from tests.support.simulation.cores.invariants import VolumeInvariants
@@ -279,6 +280,9 @@ class ClusterMonitor:
             says_full = bool(world.full_disks()) and is_full(world, policy)
             now = self._cluster.world.clock.now()
             self.claims.see_space(owner.record.volume, now, says_full=says_full, is_short=is_short)
+
+    def services(self) -> list[VolumeService]:
+        return [owner.serving for _, owner in self._serving()]
 
     def _running(self) -> list[tuple[SimNode, StorageNode]]:
         return [(member, member.node) for member in self._cluster.nodes if member.node is not None]

@@ -9,7 +9,7 @@ import multiprocessing
 import os
 import time
 import traceback
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from contextlib import ExitStack, contextmanager
 
@@ -18,7 +18,9 @@ from tests.support.simulation.seed import SeedOutcome, run_seed
 N_PROCESSES = 2
 
 
-def run_shares(shares: Sequence[Iterable[int]]) -> Generator[SeedOutcome]:
+def run_shares(
+    shares: Sequence[Iterable[int]], run: Callable[[int], SeedOutcome] = run_seed
+) -> Generator[SeedOutcome]:
     """Yield outcomes as seeds finish, with one process per share.
 
     Shares may be infinite or share an iterator.
@@ -29,7 +31,7 @@ def run_shares(shares: Sequence[Iterable[int]]) -> Generator[SeedOutcome]:
 
         def start_next(number: int) -> None:
             for seed in waiting[number]:
-                running[pools[number].submit(_run, seed)] = number
+                running[pools[number].submit(_run, run, seed)] = number
                 return
 
         for number in range(len(shares)):
@@ -70,10 +72,10 @@ def _start(hash_seed: str) -> None:
     assert os.environ["PYTHONHASHSEED"] == hash_seed
 
 
-def _run(seed: int) -> SeedOutcome:
+def _run(run: Callable[[int], SeedOutcome], seed: int) -> SeedOutcome:
     began = time.process_time()
     try:
-        outcome = run_seed(seed)
+        outcome = run(seed)
     except Exception:
         outcome = SeedOutcome(seed, [f"it ended with an exception:\n{traceback.format_exc()}"])
     outcome.cpu_seconds = time.process_time() - began

@@ -11,7 +11,7 @@ REPLAY = "python -m tests.search.simulation --seed {seed}"
 VIOLATIONS_SHOWN_MAX = 10
 
 
-def show(outcome: SeedOutcome) -> str:
+def show(outcome: SeedOutcome, *, is_space: bool = False) -> str:
     """Format a one-line summary, plus the violations and a replay command if the seed failed."""
     lines = [
         f"seed {outcome.seed}: {outcome.n_faults} faults, {outcome.n_acknowledged} acknowledged, "
@@ -26,7 +26,7 @@ def show(outcome: SeedOutcome) -> str:
         if len(outcome.violations) > VIOLATIONS_SHOWN_MAX:
             lines.append(f"    and {len(outcome.violations) - VIOLATIONS_SHOWN_MAX} more")
         lines.append(f"    {outcome.description}")
-        lines.append(f"    replay: {REPLAY.format(seed=outcome.seed)}")
+        lines.append(f"    replay: {REPLAY.format(seed=outcome.seed)}{' --space' * is_space}")
     return "\n".join(lines)
 
 

@@ -1,0 +1,1 @@
+"""Seeds that overwrite small, well-filled disks among faults (invariant 22)."""

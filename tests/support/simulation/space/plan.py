@@ -1,0 +1,106 @@
+"""The cluster, volumes and faults of a space seed, drawn in advance."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass, field, replace
+
+from blockstore.ids import GiB, KiB, MiB
+from blockstore.placement.policy import Policy
+from tests.support.simulation import settings
+from tests.support.simulation.plan import FaultPlan, draw_plan
+
+DISK_BYTES_MIN = 2 * GiB
+"""The smallest disk for which the invariant holds."""
+CLUSTERS = {
+    (1, "replicated(1)"): 8,
+    (3, "replicated(3)"): 6,
+    (3, "ec(2,1)"): 4,
+    (3, "replicated(2)"): 1,
+    (4, "replicated(3)"): 2,
+    (4, "ec(2,1)"): 1,
+    (6, "ec(4,2)"): 1,
+}
+"""The weight of each number of nodes and policy. Large clusters take the most time."""
+INLINE_SIZES, MEDIUM_SIZES, LARGE_SIZES = (4 * KiB, 128 * KiB), (128 * KiB, 8 * MiB), (8 * MiB, 48 * MiB)
+SIZE_MIXES = (
+    {MEDIUM_SIZES: 1},
+    {(4 * MiB, 4 * MiB): 1},
+    {INLINE_SIZES: 4, MEDIUM_SIZES: 4, LARGE_SIZES: 1},
+    {INLINE_SIZES: 2, MEDIUM_SIZES: 1},
+    {MEDIUM_SIZES: 1, LARGE_SIZES: 1},
+)
+"""The weights of ranges of value sizes, before scaling."""
+VARIED_SETTINGS = (
+    "RUNS_PER_SIZE", "BLOCK_CACHE_BYTES", "CACHED_KEYS_MAX", "VALUE_FRACTION",
+    "MOVES_PER_RECORD", "LOST_AFTER_SECONDS", "BALANCE_SECONDS", "READS_BEFORE_LOCATE",
+    "CHECKPOINT_JOURNAL_CHUNKS",
+)  # fmt: skip
+CAPACITY_CHANGES = ("remove", "policy")
+"""These faults would change the usable share for good."""
+
+
+@dataclass(frozen=True, slots=True)
+class VolumePlan:
+    kind: str
+    weight: float  # Its part of the live data.
+    size_mix: int
+    is_idle: bool  # It is loaded with extra data, which is deleted. It then hibernates with the garbage.
+
+
+@dataclass(frozen=True, slots=True)
+class SpacePlan:
+    policy: str
+    divisor: int
+    disk_bytes: tuple[int, ...]
+    disk_bytes_per_second: float
+    fill: float  # The live data as a fraction of the usable share.
+    volumes: tuple[VolumePlan, ...]
+    n_writers: int
+    cancel_share: float
+    has_snapshots: bool
+    has_clones: bool
+    settings: dict[str, int | float]
+    faults: FaultPlan = field(repr=False)
+
+    @property
+    def capacity_bytes(self) -> int:
+        """The capacity under the policy. A disk holds at most one fragment of each chunk."""
+        policy, sizes = Policy.parse(self.policy), sorted(self.disk_bytes, reverse=True)
+        return policy.k * min(sum(sizes[n_large:]) // (policy.n - n_large) for n_large in range(policy.n))
+
+
+def draw_space_plan(seed: int) -> SpacePlan:
+    rng = random.Random(f"space {seed}")
+    ((n_nodes, policy),) = rng.choices(list(CLUSTERS), list(CLUSTERS.values()))
+    divisor = 32
+    spread = rng.choice((1.0, 1.0, 1.4))
+    weights = [rng.uniform(1, 4) for _ in range(rng.randint(1, 4))]
+    faults = draw_plan(rng, n_nodes, rng.choice((4, 8, 16)))
+    drawn = {name: value for name, value in settings.draw(rng).items() if name in VARIED_SETTINGS}
+    drawn["HIBERNATE_AFTER_SECONDS"] = rng.choice((0.5, 2.0))
+    drawn["SESSION_IDLE_SECONDS"] = rng.choice((6.0, 120.0, 120.0))
+    return SpacePlan(
+        policy,
+        divisor,
+        disk_bytes=tuple(int(rng.uniform(1, spread) * DISK_BYTES_MIN) // divisor for _ in range(n_nodes)),
+        disk_bytes_per_second=rng.choice((500e6, 2e9)) / divisor,
+        fill=rng.choice((0.85, 0.95, 1.0, 1.0)),
+        volumes=tuple(
+            VolumePlan(
+                "bucket",
+                round(weight / sum(weights), 3),
+                rng.randrange(len(SIZE_MIXES)),
+                is_idle=number == 1 and rng.random() < 0.5,
+            )
+            for number, weight in enumerate(weights)
+        ),
+        n_writers=rng.choice((1, 3, 8)),
+        cancel_share=rng.choice((0.0, 0.02, 0.15)),
+        has_snapshots=rng.random() < 0.6,
+        has_clones=rng.random() < 0.5,
+        settings=drawn,
+        faults=replace(
+            faults, faults=tuple(fault for fault in faults.faults if fault.kind not in CAPACITY_CHANGES)
+        ),
+    )

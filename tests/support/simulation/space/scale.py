@@ -1,0 +1,63 @@
+"""Divides the product's sizes, so that a small simulated disk behaves like one of 2 GiB."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Generator
+from contextlib import contextmanager
+from typing import Any
+from unittest.mock import patch
+
+from blockstore.codec.files.fragment_file import DATA_START
+from blockstore.node.disk import allocation
+from blockstore.node.disk.allocation import FragmentAllocation
+from blockstore.volume.journal.writer import Journal
+from tests.support.simulation import settings
+from tests.support.simulator import disk_content
+from tests.support.simulator.disk_content import PAGE_BYTES
+
+DIVIDED = {
+    "config": (
+        "CHUNK_BYTES_MAX", "APPEND_BYTES_MAX", "SHARD_UNIT_BYTES", "INLINE_BYTES_MAX",
+        "JOURNAL_BATCH_BYTES_MAX", "CHECKPOINT_JOURNAL_BYTES", "DISK_RESERVE_BYTES_MIN",
+        "RESERVE_CHUNK_BYTES", "RESERVE_JOURNAL_BYTES", "RESERVE_RUN_BYTES",
+    ),
+    "chunk.writer_driver": ("BYTES_IN_FLIGHT_MIN", "BYTES_IN_FLIGHT_MAX"),
+    "node.disk.allocation": ("LARGE_STEP_BYTES", "LARGE_APPEND_BYTES"),
+    "node.disk.allocation_driver": ("WORTH_TRIMMING_BYTES",),
+    "node.disk.fragment": ("PREPARED_BYTES",),
+    "volume.maintenance.packing": (
+        "ROUND_BYTES_MAX", "RETIRED_JOURNAL_BYTES_MIN", "GAIN_BYTES_MIN", "PINNED_BYTES_MIN",
+    ),
+    "volume.maintenance.tasks": ("FULL_ROUND_BYTES_MAX", "DEAD_BYTES_MAX"),
+    "volume.serving.submitter": ("SHORT_CHUNK_BYTES",),
+}  # fmt: skip
+"""The constants to divide, by module. File headers and index entries keep their sizes."""
+
+
+@contextmanager
+def scaled_down(divisor: int, overrides: dict[str, int | float]) -> Generator[None]:
+    """Divide the sizes that concern space, and apply `overrides`, for the duration of the block."""
+    sizes: dict[str, Any] = {
+        name: getattr(sys.modules[f"blockstore.{module}"], name) // divisor
+        for module, names in DIVIDED.items()
+        for name in names
+    }
+    initial_ranges = allocation.INITIAL_RANGES[0], (DATA_START, DATA_START + PAGE_BYTES)
+    sizes |= {
+        "GROWTH_STEPS": tuple((size // divisor, step // divisor) for size, step in allocation.GROWTH_STEPS),
+        "LOG_STEP_BYTES": PAGE_BYTES,
+        "FIRST_DATA_BYTES": PAGE_BYTES,
+        "INITIAL_RANGES": initial_ranges,
+        "FIRST_BYTES": sum(end - start for start, end in initial_ranges),
+        "CAPACITY_CHECK_SECONDS": 1.0,
+        "N_RESERVED": 0,
+        "CHANGED_BYTES_MIN": 0,
+    }
+    with (
+        patch.object(disk_content, "ALLOCATION_BYTES", PAGE_BYTES),
+        patch.object(FragmentAllocation.__init__, "__defaults__", (allocation.FIRST_LOG_BYTES, PAGE_BYTES)),
+        patch.dict(Journal.__init__.__kwdefaults__, batch_bytes_max=sizes["JOURNAL_BATCH_BYTES_MAX"]),
+        settings.applied(sizes | overrides),
+    ):
+        yield
