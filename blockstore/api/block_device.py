@@ -334,8 +334,8 @@ class BlockDevice(VolumeBase[DeviceSnapshot]):
         """Iterate over the ranges that were written or zeroed after a snapshot.
 
         Ranges consist of complete blocks and are sorted by offset. A block that was rewritten with identical
-        data counts as written. Without `until`, each page of results reflects the device at the time the page
-        is fetched.
+        data counts as written, and so may all of a mostly overwritten MiB. Without `until`, each page of
+        results reflects the device at the time the page is fetched.
 
         Args:
             since: The older snapshot, as a name or a `datetime`.

@@ -282,7 +282,8 @@ def _apply_write(
     if base is not None:
         span.replace_base(base, sequence)
     elif span.base is not KeyState.ABSENT and KeyState.ABSENT in blocks.values():
-        span.base = KeyState.LOCATION_UNKNOWN  # The deletion must not expose a base that the owner has split.
+        # The owner may have split the cached base into blocks that the cache does not know.
+        span.base, span.is_complete = KeyState.LOCATION_UNKNOWN, False
     _apply(span, blocks)
 
 

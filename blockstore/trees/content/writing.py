@@ -249,7 +249,9 @@ async def _load_state(
         )
         if location is None:
             cache.location = decode_inode_location(file, results.pop())
-            if cache.location.inode.data != number:
+            if cache.location.inode.data != number and missing:
+                # A rewrite must not combine a span's head with an older size of the file.
+                number, cache.location = cache.location.inode.data, None
                 continue
         for span, result in zip(missing, results, strict=True):
             cache.heads[span] = decode_head(span, result)

@@ -9,9 +9,11 @@ from __future__ import annotations
 import heapq
 import logging
 import math
+import weakref
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Protocol
 
+from blockstore.chunk.client import DataWriter
 from blockstore.codec.messages import Placement, SpaceState
 from blockstore.errors import BlockStoreError
 from blockstore.ids import ChunkId, DiskId
@@ -54,11 +56,14 @@ class ReclaimingHost(Protocol):
 
     def start_awake(self, task: Callable[[], Awaitable[None]]) -> None: ...
 
-    def new_reclaiming_packer(self) -> ValuePacker: ...
-
     async def seal_chunks(self, chunks: list[ChunkId]) -> None: ...
 
-    def find_own_progress(self) -> float: ...
+
+class WriterSource(Protocol):
+    @property
+    def moved_at(self) -> float: ...
+
+    def new_targeted_writer(self, find_target: Callable[[], tuple[Placement, bool]]) -> DataWriter: ...
 
 
 class VolumeReclaimer:
@@ -67,6 +72,7 @@ class VolumeReclaimer:
         context: OwnerContext,
         journal: JournalDriver,
         maintenance: VolumeMaintenance,
+        writers: WriterSource,
         host: ReclaimingHost,
     ) -> None:
         self.running: ReclaimPlan | None = None
@@ -76,6 +82,7 @@ class VolumeReclaimer:
         self.packer: ValuePacker | None = None
         self._context, self._journal, self._maintenance, self._host = context, journal, maintenance, host
         self._services, self._table = context.services, context.state.chunks
+        self._writers = writers
         self._shortlist: list[ChunkId] = []
         self._ranked_for: object = None
         self._ranked_at = self._began = self._paused_until = -math.inf
@@ -153,7 +160,7 @@ class VolumeReclaimer:
             if entry.purpose == DATA and not (entry.is_fully_claimed or is_settled(chunk, entry.session)):
                 continue
             is_pinned = entry.length == OPEN or chunk in journal
-            gain = self._maintenance.spans.gain_bytes[chunk]
+            gain = self._maintenance.spans.find_gain(chunk)
             if victim := assess(
                 chunk,
                 entry,
@@ -181,12 +188,13 @@ class VolumeReclaimer:
     def find_progress(self) -> tuple[float, float] | None:
         if self.running is None:
             return None
+        moved_at = max(
+            self._began, self._journal.moved_at, self._writers.moved_at, self._maintenance.spans.surveyed_at
+        )
         if not self._is_moving or self.packer is None:
-            return self._progress, max(
-                self._began, self._host.find_own_progress(), self._maintenance.spans.surveyed_at
-            )
+            return self._progress, moved_at
         live_bytes = self.running.written_bytes * self.running.target.k
-        return min(1.0, self.packer.pass_bytes / live_bytes), max(self._began, self.packer.moved_at)
+        return min(1.0, self.packer.pass_bytes / live_bytes), max(moved_at, self.packer.moved_at)
 
     def give_up(self) -> None:
         self.is_given_up = True
@@ -220,9 +228,19 @@ class VolumeReclaimer:
         if self._n_failures == FAILED_PASSES_MAX:
             self._n_failures, self._paused_until = 0, now + FAILED_PASSES_SECONDS
 
+    def _new_packer(self) -> ValuePacker:
+        this = weakref.proxy(self)  # Reference counting must free a stopped owner.
+        writer, merge = (
+            self._writers.new_targeted_writer(lambda: this.target),
+            self._maintenance.spans.merge_moving,
+        )
+        return ValuePacker(
+            self._context, writer, lambda: not this.is_given_up, is_urgent=True, before_move=merge
+        )
+
     async def _move(self, plan: ReclaimPlan, *, needs_reserve: bool) -> None:
         if self.packer is None:
-            self.packer = self._host.new_reclaiming_packer()
+            self.packer = self._new_packer()
             self._maintenance.packers.append(self.packer)
         if self.target != (plan.target, needs_reserve):
             self.target = plan.target, needs_reserve

@@ -49,8 +49,7 @@ SPANS_PER_PASS = 256
 
 class OwnerSpanMerger:
     def __init__(self, context: OwnerContext) -> None:
-        self.gain_bytes = Counter[ChunkId]()
-        """What merging the spans whose bases are in a chunk would free, as of the last survey."""
+        self._gain_bytes = Counter[ChunkId]()
         self.surveyed_at = -math.inf
         """When a survey last advanced."""
         self._context, self._services, self._state = context, context.services, context.state
@@ -72,8 +71,24 @@ class OwnerSpanMerger:
             and self._services.control.views.common_level() >= LEVEL_WITH_OWNER_MERGES
         )
 
+    def find_gain(self, chunk: ChunkId) -> int:
+        """Return what merging the spans whose bases are in the chunk would free, as of the last survey."""
+        self._follow_snapshots()
+        return self._gain_bytes[chunk]
+
+    def _follow_snapshots(self) -> None:
+        """Forget the gains after a snapshot, which keeps all bases. Its deletion then outdates the survey."""
+        if self._state.newest_seen > self._surveyed_snapshot:
+            self._surveyed_snapshot, self._state.overridden_bytes = self._state.newest_seen, 0
+            self._gain_bytes.clear()
+
+    def _expire_soon(self) -> None:
+        """Survey again once the bases that could not be merged have moved."""
+        self._expires_at = min(self._expires_at, self._services.clock.now() + SURVEY_IDLE_SECONDS)
+
     def _count_changed(self) -> int:
         """Return the number of keys about which the last survey may be wrong."""
+        self._follow_snapshots()
         state = self._state
         if self._services.clock.now() >= self._expires_at or state.newest_seen < self._surveyed_snapshot:
             return state.map.n_live
@@ -140,10 +155,10 @@ class OwnerSpanMerger:
             states, start = await self._read_index(scan)
             survey.add(states, is_last=not start)
             self.surveyed_at = clock.now()
-        self.gain_bytes, self._due = survey.gain_bytes, survey.due
+        self._gain_bytes, self._due = survey.gain_bytes, survey.due
         self._was_permitted = is_permitted
         self._expires_at = clock.now() + (GRACE_SECONDS if survey.has_spans_in_grace else math.inf)
-        state.overridden_bytes = self.gain_bytes.total()
+        state.overridden_bytes = self._gain_bytes.total()
 
     def _find_aged_sequence(self) -> int:
         return self._ages.find_aged(self._state.sequence, self._services.clock.now())
@@ -178,6 +193,8 @@ class OwnerSpanMerger:
             permit, spans = await self._read_index(
                 partial(self._find_spans, keys[at : at + SPANS_PER_APPEND])
             )
+            if self._was_permitted and not permit:
+                self._expire_soon()
             if not permit or not packer.should_continue():
                 return
             await self._replace(packer, list(filter(is_wanted, spans)), permit)
@@ -185,6 +202,7 @@ class OwnerSpanMerger:
 
     def _find_spans(self, keys: Sequence[bytes]) -> tuple[Conditions, list[OverriddenSpan]]:
         """Return the permit and the spans that may be merged, as of one point in time."""
+        self._follow_snapshots()
         state, aged, spans = self._state, self._find_aged_sequence(), list[OverriddenSpan]()
         for key in keys:
             states, _ = state.map.states_from(key, sys.maxsize, key + b"\xff\xff")
@@ -208,6 +226,8 @@ class OwnerSpanMerger:
                 own = {key: version for key, version in stored.items() if key[:BASE_KEY_BYTES] == span.key}
                 await self._context.commit(span.build_record(own, permit))
                 chunk = span.base.extents[0].chunk
-                if gained := min(span.gain_bytes, self.gain_bytes[chunk]):
-                    self.gain_bytes[chunk] -= gained
+                if await self._read_index(partial(self._state.map.find, span.key)) == span.base:
+                    self._expire_soon()
+                elif gained := min(span.gain_bytes, self._gain_bytes[chunk]):
+                    self._gain_bytes[chunk] -= gained
                     self._state.overridden_bytes -= gained

@@ -26,13 +26,16 @@ from blockstore.codec.messages import (
 from blockstore.errors import no_object
 from blockstore.volume.journal.state import VolumeState
 from blockstore.volume.lsm.versioned_map import PAGE_BYTES_MAX
+from blockstore.volume.maintenance.spans import BASE_KEY_BYTES
 from blockstore.volume.serving.requests import check_key, check_limit, check_retained
 
 VERSION_BYTES = 640
 """Encoded size of a version without its metadata. Most of it is two snapshots with their names."""
 
 
-def list_changes(op: ListChanges, state: VolumeState, level: int = LEVEL) -> ChangePage:
+def list_changes(
+    op: ListChanges, state: VolumeState, level: int = LEVEL, *, is_device: bool = False
+) -> ChangePage:
     """Return a page of changed keys, excluding hidden ones unless a copier requests them.
 
     The page is exact only at a feature `level` whose restore record is also exact. Otherwise a rollback would
@@ -52,6 +55,10 @@ def list_changes(op: ListChanges, state: VolumeState, level: int = LEVEL) -> Cha
     changes, rest = state.map.changes(
         op.since, op.until, start, op.end, op.limit, exact=exact, by_sequence=op.by_sequence
     )
+    if is_device and not (op.since and op.until) and start < rest[:BASE_KEY_BYTES] < rest:
+        # A merge before the next page would move the span's changes to its base, which sorts first.
+        rest = rest[:BASE_KEY_BYTES]
+        changes = [change for change in changes if change[0] < rest]
     return ChangePage(tuple(_key_change(*change) for change in changes), rest, exact)
 
 

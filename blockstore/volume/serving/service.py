@@ -20,8 +20,6 @@ import trio
 from msgspec.structs import replace
 
 from blockstore.backoff import backoff_delay
-from blockstore.chunk.client import DataWriter
-from blockstore.chunk.writer_driver import RequestGrant
 from blockstore.codec.feature_level import (
     LEVEL,
     LEVEL_WITH_KEY_MUTATIONS,
@@ -46,7 +44,6 @@ from blockstore.codec.messages import (
     FetchUsage,
     FindVersions,
     Grant,
-    Granted,
     HoldChanges,
     KeyHistory,
     ListChanges,
@@ -105,7 +102,6 @@ from blockstore.volume.lsm.sorted_run import BlocksMissing
 from blockstore.volume.maintenance.clones import CloneManager
 from blockstore.volume.maintenance.deleted_parent import remove_when_unneeded
 from blockstore.volume.maintenance.flatten import CloneFlattener
-from blockstore.volume.maintenance.packing_driver import BeforeMove, ValuePacker
 from blockstore.volume.maintenance.parity_check import ParityCheckTask
 from blockstore.volume.maintenance.reclaiming import VolumeReclaimer
 from blockstore.volume.maintenance.repair import RepairDriver
@@ -123,6 +119,7 @@ from blockstore.volume.serving.listing import list_keys, read_versions
 from blockstore.volume.serving.lock_clock import LockClock, may_end_retention
 from blockstore.volume.serving.lookups import LookupHandler
 from blockstore.volume.serving.memory import OwnerMemory
+from blockstore.volume.serving.own_writers import OwnWriters
 from blockstore.volume.serving.owner_lease import OwnerLease
 from blockstore.volume.serving.promises import PromiseTimer
 from blockstore.volume.serving.published import at_published, reads_first_copy
@@ -210,7 +207,6 @@ class VolumeService:
         # The components refer to this service weakly, so that reference counting frees a stopped owner.
         this: VolumeService = weakref.proxy(self)
         self.activity = VolumeActivity(this, weak_callback(self._report_phase))
-        self._own_writers: list[DataWriter] = []
         self._repair_lock = trio.Lock()  # An inspection can still be running when the volume wakes.
         self._lease, self._read_leases = lease, stillness
         self._authorizer = VolumeAuthorizer()
@@ -240,6 +236,7 @@ class VolumeService:
         self.journal = JournalDriver(tenure, self.activity.wake)
         self.journal.seal_closed_chunks()
         self._records = RecordSubmitter(tenure, self.journal, self._blocks)
+        self._writers = OwnWriters(tenure, self._records)
         self._auditor = VolumeAuditor(tenure)
         self._guard, self._lock_clock = GuardKeeper(tenure), LockClock(world, serve_waiting)
         self._dated_at = 0.0  # The wall clock at the last `ClockRecord`.
@@ -247,7 +244,7 @@ class VolumeService:
         control_record.before_root = lambda: this._auditor.flush()
         self.checkpointer = Checkpointer(
             tenure,
-            lambda: this._new_writer(this._records.grant_run),
+            self._writers.new_run_writer,
             taken.root,
             taken.runs,
             weak_callback(self._note),
@@ -258,12 +255,14 @@ class VolumeService:
         self._space = SpaceAdmission(tenure, self.journal)
         self.checkpointer.wait_for_space = self._space.wait_to_merge
         spans = OwnerSpanMerger(tenure)
-        self._packer = self._new_packer(lambda: this.maintenance.may_continue_packing(), spans.merge_moving)
-        self._flattening = CloneFlattener(tenure, self.checkpointer, weak_callback(self._new_packer))
+        self._packer = self._writers.new_packer(
+            lambda: this.maintenance.may_continue_packing(), spans.merge_moving
+        )
+        self._flattening = CloneFlattener(tenure, self.checkpointer, self._writers.new_packer)
         self.maintenance = VolumeMaintenance(
             tenure, self.journal, self.checkpointer, self._packer, self._flattening, spans
         )
-        self._reclaimer = VolumeReclaimer(tenure, self.journal, self.maintenance, this)
+        self._reclaimer = VolumeReclaimer(tenure, self.journal, self.maintenance, self._writers, this)
         self._nursery: trio.Nursery | None = None
         self._clones = CloneManager(tenure, self.checkpointer, self.maintenance.checkpoint, self.journal.wake)
         self.repair = RepairDriver(
@@ -338,27 +337,8 @@ class VolumeService:
             self.activity.wake()
             self._nursery.start_soon(task)
 
-    def new_reclaiming_packer(self) -> ValuePacker:
-        this: VolumeService = weakref.proxy(self)
-        writer = self._new_writer(lambda finished, *_: this._grant_reclaiming(finished))
-        return ValuePacker(
-            self._context,
-            writer,
-            lambda: not this._reclaimer.is_given_up,
-            is_urgent=True,
-            before_move=self.maintenance.spans.merge_moving,
-        )
-
-    async def _grant_reclaiming(self, finished: tuple[tuple[ChunkId, int], ...]) -> Granted:
-        assert self._reclaimer.target is not None
-        return await self._records.grant_at(finished, *self._reclaimer.target)
-
     async def seal_chunks(self, chunks: list[ChunkId]) -> None:
         await self.repair.seal_chunks(chunks)
-
-    def find_own_progress(self) -> float:
-        """Return when the journal or one of the owner's other writers last advanced."""
-        return max(self.journal.moved_at, *(writer.window.moved_at for writer in self._own_writers))
 
     # --- hibernation
 
@@ -416,8 +396,7 @@ class VolumeService:
     async def settle(self) -> None:
         """Seal the owner's chunks and close the journal, then inspect the disks and clean up once."""
         if not self.checkpointer.is_writing:  # The memory budget can request a checkpoint in any phase.
-            for writer in self._own_writers:
-                self.core.finish_granted(self.journal.core.session, writer.finish())
+            self._writers.seal_chunks()
         self.journal.wake()
         n_waits = 0
         while not self.journal.is_closed and self.activity.phase is Phase.SETTLING:
@@ -457,20 +436,6 @@ class VolumeService:
             call.fail(error)
         self.memory.release()
 
-    def _new_packer(
-        self, may_go_on: Callable[[], bool] = lambda: True, before_move: BeforeMove | None = None
-    ) -> ValuePacker:
-        """Create a value packer with its own data writer."""
-        return ValuePacker(
-            self._context, self._new_writer(self._records.grant_packed), may_go_on, before_move=before_move
-        )
-
-    def _new_writer(self, grant: RequestGrant) -> DataWriter:
-        """Create a writer for the owner's own chunks, which are sealed before the volume hibernates."""
-        writer = DataWriter(self._services.caller, self._services.nodes, grant, self._fork_rng())
-        self._own_writers.append(writer)
-        return writer
-
     def _note(self) -> None:
         """Journal the new root before any record drops chunks that the old root needed."""
         self.journal.core.add(self._control_record.note(), None, None)
@@ -488,7 +453,7 @@ class VolumeService:
         if self.core.is_pending(message.request):
             times.append(self.journal.moved_at)
             if isinstance(message.op, SnapshotClone):
-                times += [writer.window.moved_at for writer in self._own_writers]
+                times.append(self._writers.moved_at)
         elif self._services.space.is_holding((message.volume, message.request)):
             times.append(self._services.space.pressure.find_progress())
         return max(times)
@@ -653,7 +618,8 @@ class VolumeService:
             case SnapshotList():
                 call.respond(SnapshotRecords(tuple(self.state.snapshots.values())))
             case ListChanges():
-                call.respond(list_changes(op, self.state, self._services.control.views.common_level()))
+                level = self._services.control.views.common_level()
+                call.respond(list_changes(op, self.state, level, is_device=self.record.kind == "block"))
             case KeyHistory():
                 call.respond(key_history(op, self.state))
             case Watch():
@@ -741,11 +707,6 @@ class VolumeService:
             audited = with_stamp(record, stamp)
             self._records.submit(message.request, audited, value, self._auditor.after_publishing(on_result))
 
-    def _should_merge_early(self) -> bool:
-        """Return True if a tree's writers should merge spans early, and nothing would keep the old bases."""
-        is_shared = self.state.snapshots or self.state.anchors or self.state.chunks.foreign
-        return self.record.kind == "tree" and not is_shared and self._context.is_space_tight()
-
     def stats(self) -> dict[str, int | float | str]:
         """Return the volume's statistics by name."""
         totals = state_stats(self.state)
@@ -766,7 +727,7 @@ class VolumeService:
                 self.state.chunks, self._policy, self.record.epoch, topology_of(self._services.control.views)
             ),
             "fragments_to_repair": self.repair.core.n_to_repair,
-            "merges_early": int(self._should_merge_early()),
+            "merges_early": int(self._context.should_merge_early()),
             "map_blocks_fetched": self._blocks.n_fetched,
             "map_keys_merged": n_merged,
             "map_keys_to_merge": n_to_merge,

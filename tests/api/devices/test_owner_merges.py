@@ -174,6 +174,52 @@ async def test_late_lookup_does_not_expose_the_old_base(due):
     assert await due.device.read(0, BLOCK) == due.content[:BLOCK]
 
 
+async def test_full_write_deletes_the_blocks_of_an_unnoticed_split(vm):
+    await vm.discard(0, 200 * BLOCK)
+    await vm.merge()
+    await vm.write(0, 200 * BLOCK)
+    await vm.discard(0, 200 * BLOCK)
+    await vm.write(0, MiB)
+    await vm.check()
+
+
+async def test_live_diff_reports_a_span_that_is_merged_between_two_pages(vm):
+    await vm.device.resize(5 * MiB)
+    await vm.device.write(0, b"x" * 5 * MiB)
+    await vm.device.snapshot("before")
+    for span in range(5):
+        await vm.device.write(span * MiB, b"y" * 250 * BLOCK)
+    changed = set()
+    async for change in vm.device.diff("before"):
+        changed |= {at // MiB for at in range(change.offset, change.offset + change.length, BLOCK)}
+        await vm.merge()
+    assert changed == set(range(5))
+
+
+async def test_garbage_that_moved_under_a_snapshot_is_found_after_its_deletion(due):
+    await due.spans.survey()
+    chunk = due.spans._state.map.find(block.span_key(0)).extents[0].chunk
+    assert due.spans.find_gain(chunk)
+    await due.device.snapshot("keeps")
+    assert not due.spans.find_gain(chunk)
+    await due.packer.empty({chunk})
+    assert await due.shape() == (True, 200)
+    await due.device.delete_snapshot("keeps")
+    assert due.spans.has_work
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_random_changes_with_a_cache_that_reads_rarely_refresh(vm, seed):
+    rng, reader = random.Random(seed), await vm.store.block_device("vm")
+    ranges = [(0, 130 * BLOCK), (0, 130 * BLOCK), (255 * BLOCK, BLOCK), (0, MiB)]
+    for _ in range(100):
+        await rng.choice([vm.write, vm.discard])(*rng.choice(ranges))
+        if rng.random() < 0.5:
+            await vm.merge()
+        is_equal = await (vm.device if rng.random() < 0.1 else reader).read(0, MiB) == vm.content[:MiB]
+        assert is_equal
+
+
 async def test_no_merge_within_a_rollback(vm):
     await vm.device.snapshot("before")
     await vm.device.write(0, b"x" * 200 * BLOCK)

@@ -1,12 +1,15 @@
 """Writers merge the spans of files early while space is tight, and split mostly discarded ones."""
 
+import os
 import random
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import blockstore
+from blockstore import aio
 from blockstore.ids import KiB, MiB
+from blockstore.trees.content.writing import FileWriteCache, write_runs
 from blockstore.volume.journal.owner_context import OwnerContext
 
 BLOCK, SIZE = 4 * KiB, 2 * MiB
@@ -67,7 +70,7 @@ def test_early_merge_does_not_fill_holes(tree):
     with tree.open("/f", "wb") as file:
         file.truncate(SIZE)
     content = bytearray(SIZE)
-    overwrite(tree, content, range(SIZE - 10 * BLOCK, MiB + 56 * BLOCK, -20 * BLOCK), b"x" * 10 * BLOCK)
+    overwrite(tree, content, range(MiB, MiB + 200 * BLOCK, 20 * BLOCK), b"x" * 10 * BLOCK)
     assert tree.path("/f").read_bytes() == content
     assert count_blocks(tree) == 100
 
@@ -81,4 +84,25 @@ def test_partial_discards_free_space(tree, size, shift):
     overwrite(tree, content, starts, bytes(60 * BLOCK))
     assert tree.path("/f").read_bytes() == content
     assert count_blocks(tree) <= 2 * 20
-    assert not tree.check().problems
+    assert not tree.check()[0]
+
+
+async def test_rewrite_keeps_what_another_client_appends_between_its_lookups(tmp_path):
+    async with aio.open(tmp_path / "store") as store:
+        tree, size = await store.create_file_tree("files"), MiB + 100 * BLOCK
+        for _ in range(2):  # The second content gets a data number other than the inode's.
+            await tree.write("/f", b"a" * size)
+        handle = await tree.open_file("/f", os.O_RDWR)
+        await handle.write(MiB, memoryview(b"b"))
+        session, file, cache = handle._session, await handle._locate(60), FileWriteCache()
+        look_up, cache.is_alone = session.look_up_many, False
+
+        async def look_up_and_append(*args, **keywords):
+            session.look_up_many = look_up
+            results = await look_up(*args, **keywords)
+            await handle.write(size, memoryview(b"appended"))
+            return results
+
+        session.look_up_many = look_up_and_append
+        assert await write_runs(session, file, [(MiB, b"c" * 60 * BLOCK)], 0, 60, cache)
+        assert await handle.read(size, 100) == b"appended"
