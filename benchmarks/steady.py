@@ -121,8 +121,8 @@ class AgedVolume:
 
 
 @contextmanager
-def _small_store(case: SteadyCase) -> Iterator[Callable[[], blockstore.Store]]:
-    """Yield a function that starts or restarts the store, and opens it."""
+def _small_store(case: SteadyCase) -> Iterator[Callable[[bool], blockstore.Store]]:
+    """Yield a function that opens the store. Its argument says whether to restart the daemons first."""
     n_disks = Policy.parse(case.policy).n
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -138,9 +138,10 @@ def _small_store(case: SteadyCase) -> Iterator[Callable[[], blockstore.Store]]:
                 mount(self.directory / f"node-{index + 1}")
                 super()._add(index, *args)  # type: ignore[arg-type]
 
-        def restart() -> blockstore.Store:
-            cluster.stop()
-            cluster.start()
+        def connect(is_restart: bool) -> blockstore.Store:
+            if is_restart:
+                cluster.stop()
+                cluster.start()
             wait_until_settled(cluster)
             return blockstore.connect(cluster.location)
 
@@ -148,10 +149,10 @@ def _small_store(case: SteadyCase) -> Iterator[Callable[[], blockstore.Store]]:
             cluster = stack.enter_context(
                 SmallCluster.create(directory / "cluster", n_disks, security="plain")
             )
-            yield restart
+            yield connect
         else:
             paths = [mount(directory / str(number)) / "store" for number in range(n_disks)]
-            yield lambda: blockstore.open(paths)
+            yield lambda _: blockstore.open(paths)
 
 
 def _overwrite(store: blockstore.Store, volumes: Sequence[AgedVolume], turns: float) -> float:
@@ -169,21 +170,19 @@ def run_case(case: SteadyCase, turns: float) -> tuple[str, int]:
     volumes = [AgedVolume(f"v{n}", kind, size, case.write_kib * KiB) for n, kind in enumerate(case.kinds)]
     active = volumes[case.has_daemons :]
     with _small_store(case) as open_store:
-        with open_store() as store:
+        with open_store(False) as store:
             for volume in volumes:
                 volume.create(store, case.policy)
             fresh = _overwrite(store, active, FRESH_TURNS)
             if case.has_daemons:
                 volumes[0].overwrite(store, 0.6)
-        with open_store() as store:
-            if case.has_daemons:
                 wait_until_hibernating(store, len(volumes))
             _overwrite(store, active, turns - measured - FRESH_TURNS)
             before = sum(volume.fetch_fact(store, "written_bytes") for volume in volumes)
             rate = _overwrite(store, active, measured)
             written = sum(volume.fetch_fact(store, "written_bytes") for volume in volumes) - before
             n_owners = len({volume.fetch_fact(store, "owner") for volume in volumes})
-        with open_store() as store:
+        with open_store(True) as store:
             n_wrong = sum(volume.count_wrong(store) for volume in volumes)
     amplification = written * policy.k / policy.n / (measured * size * len(active))
     return (

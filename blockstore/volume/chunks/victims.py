@@ -171,13 +171,18 @@ def plan_survey(chunk: ChunkId, placement: Placement) -> ReclaimPlan:
     return ReclaimPlan(1.0, ReclaimStep.SURVEY, (chunk,), placement, placement, 0)
 
 
+def find_missing_room(state: SpaceState, written_bytes: int) -> int:
+    """Return how many further bytes a disk needs for a pass that writes this much, or 0."""
+    return max(0, written_bytes + CHUNK_BYTES_MAX // 32 - state.free_bytes - state.reserve_bytes)
+
+
 def _fits(
     source: Placement, freed: int, target: Placement, written: int, states: Mapping[DiskId, SpaceState]
 ) -> bool:
     """Return True if the pass can finish, and leaves each disk that loses space able to empty a chunk."""
     for state in filter(None, map(states.get, target.disks)):
         lost = written - (freed if state.disk in source.disks else 0)
-        if written + CHUNK_BYTES_MAX // 32 > state.free_bytes + state.reserve_bytes:
+        if find_missing_room(state, written):
             return False
         if lost > 0 and state.free_bytes - lost < CHUNK_BYTES_MAX // target.k:
             return False

@@ -8,12 +8,14 @@ from dataclasses import dataclass
 from blockstore.codec.files.control_record import VolumeRecord
 from blockstore.codec.files.journal_record import JournalRecord
 from blockstore.codec.files.run_file import Result
+from blockstore.config import CHUNK_BYTES_MAX
 from blockstore.errors import Busy, NoSpace
-from blockstore.ids import RequestId
+from blockstore.ids import MiB, RequestId
 from blockstore.placement.policy import Policy
 from blockstore.volume.chunks.deletion_queue import FragmentDeletionQueue
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.chunks.pressure_driver import reclaiming_error
+from blockstore.volume.chunks.victims import find_missing_room
 from blockstore.volume.journal.control_record import ControlRecordWriter
 from blockstore.volume.journal.owner import OwnerCore
 from blockstore.volume.journal.state import VolumeState
@@ -70,4 +72,12 @@ class OwnerContext:
 
     def no_space(self) -> NoSpace:
         """Build the `NoSpace` error for the volume's storage policy."""
-        return NoSpace(f"the disks available to storage policy {self.record.policy}")
+        error = NoSpace(f"the disks available to storage policy {self.record.policy}")
+        states = self.services.space.pressure.states.values()
+        if missing := max((find_missing_room(state, CHUNK_BYTES_MAX) for state in states), default=0):
+            error.with_remedy(
+                f"If `blockstore df` shows reclaimable space, reclaiming needs up to "
+                f"{-(-missing // MiB)} MiB to start: free or add that much on the file system of each full "
+                "disk, or delete data."
+            )
+        return error

@@ -9,6 +9,7 @@ from blockstore.errors import Corrupt, NoSpace
 from blockstore.ids import MiB
 from blockstore.volume.maintenance.packing_driver import ValuePacker
 from blockstore.volume.serving import owner_lifecycle
+from tests.support.simulation.bootstrap import DISK
 from tests.support.simulation.small_disks import run_scaled
 from tests.support.simulation.steady import SteadyWorkload
 
@@ -51,6 +52,22 @@ def test_full_store_accepts_writes_after_a_tenth_is_deleted():
         await work.delete_every(0, 10)
         await work.load(1, 0.02)
         await work.check_that_work_ends()
+        await work.verify()
+
+    run_scaled("replicated(1)", 1, script)
+
+
+def test_disk_without_room_for_a_pass_names_the_missing_space():
+    async def script(case):
+        work, disk = await fill(case), case.cluster.nodes[0].machine.disk(DISK)
+        disk.capacity_bytes -= 2 * MiB
+        await trio.sleep(2)
+        await work.delete_every(0, 5)
+        with pytest.raises(NoSpace, match="up to 1 MiB"):
+            await work.load(0, 0.05)
+        disk.capacity_bytes += MiB
+        await trio.sleep(5)
+        await work.load(0, 0.05)
         await work.verify()
 
     run_scaled("replicated(1)", 1, script)
