@@ -257,7 +257,7 @@ class ClusterMonitor:
             owner.record.volume: dict(owner.serving.state.chunks.entries()) for _, owner in self._serving()
         }
         volumes = {volume.volume for _, node in self._running() for volume in node.control.views.volumes()}
-        return tables if tables.keys() == volumes else None
+        return tables if tables.keys() == volumes and self._running() else None
 
     def _stored_fragments(self) -> dict[DiskId, dict[ChunkId, FragmentState]]:
         return {

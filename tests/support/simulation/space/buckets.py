@@ -11,6 +11,7 @@ from blockstore.errors import AlreadyExists, NotFound, PreconditionFailed
 from blockstore.volume.chunks.entry import OPEN
 from chaos.history import Bounds, BucketHistory
 from tests.support.simulation.space.plan import SIZE_MIXES, VolumePlan
+from tests.support.simulation.space.scale import DIVISOR
 from tests.support.simulation.space.volume import FilledVolume, SpaceClients
 
 OPEN_FILES_MAX = 8
@@ -62,7 +63,7 @@ class FilledBucket(FilledVolume):
 
     def _draw_size(self, rng: random.Random) -> int:
         mix = SIZE_MIXES[self.plan.size_mix]
-        return rng.randint(*rng.choices(list(mix), list(mix.values()))[0]) // self.clients.plan.divisor
+        return rng.randint(*rng.choices(list(mix), list(mix.values()))[0]) // DIVISOR
 
     def _draw_name(self, rng: random.Random) -> str:
         return f"{self.name}/{rng.getrandbits(48):x}"
@@ -121,13 +122,11 @@ class FilledBucket(FilledVolume):
 
     def _find_chunk_bytes(self) -> int | None:
         """Return the size that the bucket's current chunks can reach, or None if it has no owner."""
-        for service in self.clients.watch.services():
-            if service.record.name == self.name:
-                return sum(
-                    entry.capacity * entry.placement.k if entry.length == OPEN else entry.stored_bytes
-                    for _, entry in service.state.chunks.entries()
-                )
-        return None
+        if (chunks := self.find_chunks()) is None:
+            return None
+        return sum(
+            entry.placement.k * (entry.capacity if entry.length == OPEN else entry.length) for entry in chunks
+        )
 
     def _may_clone(self) -> bool:
         n_bytes = self._find_chunk_bytes()

@@ -9,6 +9,7 @@ from blockstore.ids import GiB, KiB, MiB
 from blockstore.placement.policy import Policy
 from tests.support.simulation import settings
 from tests.support.simulation.plan import FaultPlan, draw_plan
+from tests.support.simulation.space.scale import DIVISOR
 
 DISK_BYTES_MIN = 2 * GiB
 """The smallest disk for which the invariant holds."""
@@ -36,6 +37,7 @@ VARIED_SETTINGS = (
     "MOVES_PER_RECORD", "LOST_AFTER_SECONDS", "BALANCE_SECONDS", "READS_BEFORE_LOCATE",
     "CHECKPOINT_JOURNAL_CHUNKS",
 )  # fmt: skip
+SEEDS_TO_ONE_WITH_DEVICES, DEVICES_IN = 3, 2
 CAPACITY_CHANGES = ("remove", "policy")
 """These faults would change the usable share for good."""
 
@@ -45,13 +47,12 @@ class VolumePlan:
     kind: str
     weight: float  # Its part of the live data.
     size_mix: int
-    is_idle: bool  # It is loaded with extra data, which is deleted. It then hibernates with the garbage.
+    is_idle: bool  # It gets garbage while it is loaded, and then hibernates.
 
 
 @dataclass(frozen=True, slots=True)
 class SpacePlan:
     policy: str
-    divisor: int
     disk_bytes: tuple[int, ...]
     disk_bytes_per_second: float
     fill: float  # The live data as a fraction of the usable share.
@@ -73,7 +74,7 @@ class SpacePlan:
 def draw_space_plan(seed: int) -> SpacePlan:
     rng = random.Random(f"space {seed}")
     ((n_nodes, policy),) = rng.choices(list(CLUSTERS), list(CLUSTERS.values()))
-    divisor = 32
+    has_devices = seed % SEEDS_TO_ONE_WITH_DEVICES == DEVICES_IN
     spread = rng.choice((1.0, 1.0, 1.4))
     weights = [rng.uniform(1, 4) for _ in range(rng.randint(1, 4))]
     faults = draw_plan(rng, n_nodes, rng.choice((4, 8, 16)))
@@ -82,13 +83,12 @@ def draw_space_plan(seed: int) -> SpacePlan:
     drawn["SESSION_IDLE_SECONDS"] = rng.choice((6.0, 120.0, 120.0))
     return SpacePlan(
         policy,
-        divisor,
-        disk_bytes=tuple(int(rng.uniform(1, spread) * DISK_BYTES_MIN) // divisor for _ in range(n_nodes)),
-        disk_bytes_per_second=rng.choice((500e6, 2e9)) / divisor,
+        disk_bytes=tuple(int(rng.uniform(1, spread) * DISK_BYTES_MIN) // DIVISOR for _ in range(n_nodes)),
+        disk_bytes_per_second=rng.choice((500e6, 2e9)) / DIVISOR,
         fill=rng.choice((0.85, 0.95, 1.0, 1.0)),
         volumes=tuple(
             VolumePlan(
-                "bucket",
+                "device" if has_devices and number % 3 != 2 else "bucket",
                 round(weight / sum(weights), 3),
                 rng.randrange(len(SIZE_MIXES)),
                 is_idle=number == 1 and rng.random() < 0.5,

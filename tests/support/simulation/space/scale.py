@@ -9,6 +9,8 @@ from typing import Any
 from unittest.mock import patch
 
 from blockstore.codec.files.fragment_file import DATA_START
+from blockstore.models.block import BLOCK_BYTES
+from blockstore.models.write_scheduler import WriteClass
 from blockstore.node.disk import allocation
 from blockstore.node.disk.allocation import FragmentAllocation
 from blockstore.volume.journal.writer import Journal
@@ -16,6 +18,24 @@ from tests.support.simulation import settings
 from tests.support.simulator import disk_content
 from tests.support.simulator.disk_content import PAGE_BYTES
 
+DIVISOR = 32
+BLOCKS_PER_SPAN = 16
+SPAN_BYTES = BLOCKS_PER_SPAN * BLOCK_BYTES
+SMALL_SPANS: dict[str, Any] = {
+    "BLOCKS_PER_SPAN": BLOCKS_PER_SPAN,
+    "SPAN_BYTES": SPAN_BYTES,
+    "ZEROS": bytes(SPAN_BYTES),
+    "ZEROS_MIN": BLOCK_BYTES,
+    "OVERRIDES_MIN": BLOCKS_PER_SPAN // 2,
+    "DISCARDED_MIN": BLOCKS_PER_SPAN // 2,
+    "LISTED_BLOCKS_MIN": BLOCKS_PER_SPAN // 4,
+    "BLOCKS_PER_BATCH": BLOCKS_PER_SPAN // 2,
+    "SMALL_BYTES_MAX": SPAN_BYTES // 2,
+    "SMALL": WriteClass(8, BLOCKS_PER_SPAN // 2),
+    "SPANS": WriteClass(2 * BLOCKS_PER_SPAN, 2 * BLOCKS_PER_SPAN),
+    "SPANS_PER_APPEND": 2,
+}
+"""A span has fewer blocks, so that a chunk still holds many spans."""
 DIVIDED = {
     "config": (
         "CHUNK_BYTES_MAX", "APPEND_BYTES_MAX", "SHARD_UNIT_BYTES", "INLINE_BYTES_MAX",
@@ -36,16 +56,16 @@ DIVIDED = {
 
 
 @contextmanager
-def scaled_down(divisor: int, overrides: dict[str, int | float]) -> Generator[None]:
+def scaled_down(overrides: dict[str, int | float]) -> Generator[None]:
     """Divide the sizes that concern space, and apply `overrides`, for the duration of the block."""
     sizes: dict[str, Any] = {
-        name: getattr(sys.modules[f"blockstore.{module}"], name) // divisor
+        name: getattr(sys.modules[f"blockstore.{module}"], name) // DIVISOR
         for module, names in DIVIDED.items()
         for name in names
     }
     initial_ranges = allocation.INITIAL_RANGES[0], (DATA_START, DATA_START + PAGE_BYTES)
     sizes |= {
-        "GROWTH_STEPS": tuple((size // divisor, step // divisor) for size, step in allocation.GROWTH_STEPS),
+        "GROWTH_STEPS": tuple((size // DIVISOR, step // DIVISOR) for size, step in allocation.GROWTH_STEPS),
         "LOG_STEP_BYTES": PAGE_BYTES,
         "FIRST_DATA_BYTES": PAGE_BYTES,
         "INITIAL_RANGES": initial_ranges,
@@ -58,6 +78,6 @@ def scaled_down(divisor: int, overrides: dict[str, int | float]) -> Generator[No
         patch.object(disk_content, "ALLOCATION_BYTES", PAGE_BYTES),
         patch.object(FragmentAllocation.__init__, "__defaults__", (allocation.FIRST_LOG_BYTES, PAGE_BYTES)),
         patch.dict(Journal.__init__.__kwdefaults__, batch_bytes_max=sizes["JOURNAL_BATCH_BYTES_MAX"]),
-        settings.applied(sizes | overrides),
+        settings.applied(sizes | SMALL_SPANS | overrides),
     ):
         yield

@@ -24,13 +24,14 @@ from tests.support.simulation.seed import (
     SeedOutcome,
 )
 from tests.support.simulation.space.buckets import FilledBucket
+from tests.support.simulation.space.devices import FilledDevice
 from tests.support.simulation.space.plan import SpacePlan, draw_space_plan
 from tests.support.simulation.space.scale import scaled_down
 from tests.support.simulation.space.volume import FilledVolume, SpaceClients
 from tests.support.simulator.scheduler import run_simulated
 from tests.support.simulator.world import SimulatedWorld, TraceListener
 
-VOLUME_KINDS: dict[str, type[FilledVolume]] = {"bucket": FilledBucket}
+VOLUME_KINDS: dict[str, type[FilledVolume]] = {"bucket": FilledBucket, "device": FilledDevice}
 WRITTEN_SHARE = 0.3
 """The part of the capacity that is written before the faults, and again after them."""
 PACED_SHARE_PER_SECOND = 0.02
@@ -45,7 +46,7 @@ def run_space_seed(
     """Run one seed until its end or its first violation. `plan` replaces the one that it would draw."""
     plan = plan or draw_space_plan(seed)
     outcome = SeedOutcome(seed, description=f"{plan}; faults: {', '.join(plan.faults.kinds)}")
-    with scaled_down(plan.divisor, plan.settings), capture_product_log(listener) as logs:
+    with scaled_down(plan.settings), capture_product_log(listener) as logs:
 
         async def main() -> None:
             world = logs.world = SimulatedWorld(seed)
@@ -140,6 +141,8 @@ class _SpaceSeed:
             if self._plan.has_snapshots:
                 nursery.start_soon(self._change_snapshots, self._world.fork())
             await self._wait_for_writes()
+            if not self._clients.counts["polls during a pass"]:
+                await self._wait_for_writes()
             self._is_paced = True
             await self._faults.run()
             self._world.log("all faults are over")

@@ -13,6 +13,7 @@ import trio
 
 from blockstore.aio import Store
 from blockstore.errors import BlockStoreError
+from blockstore.volume.chunks.entry import ChunkEntry
 from tests.support.simulation.monitor import ClusterMonitor
 from tests.support.simulation.space.oracle import SpaceOracle
 from tests.support.simulation.space.plan import SpacePlan, VolumePlan
@@ -85,6 +86,13 @@ class FilledVolume(ABC):
 
     def may_grow(self, n_bytes: int) -> bool:
         return self.clients.fill + n_bytes / self.usable_bytes <= self.clients.plan.fill
+
+    def find_chunks(self) -> list[ChunkEntry] | None:
+        """Return the owner's chunk table, or None if the volume has no owner."""
+        for service in self.clients.watch.services():
+            if service.record.name == self.name:
+                return [entry for _, entry in service.state.chunks.entries()]
+        return None
 
     @abstractmethod
     async def load(self, policy: str, rng: random.Random) -> None:
