@@ -80,6 +80,7 @@ class SpaceOffer(WireStruct, frozen=True):
     cost: float = 0.0  # The pass with the lowest cost gets the workspace.
     victims: tuple[ChunkId, ...] = ()
     progress: float = 0.0  # The fraction of the victims' live bytes that the pass has copied.
+    can_rebalance: bool = False  # They can move fragments to an emptier disk.
 
 
 class SpaceState(WireStruct, frozen=True):

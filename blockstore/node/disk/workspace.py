@@ -110,12 +110,15 @@ class WorkspaceArbiter:
         if is_expected and now < self._demand_until:
             headroom -= CHUNK_BYTES_MAX
         n_writers = sum(other.is_writing for other in self._recent(now, CONTENDER_SECONDS).values())
+        is_full = self.is_full(space, now)
+        if is_full:  # New chunks still avoid the disk, but a write that needs it waits.
+            is_expected |= any(other.can_rebalance for other in self._recent(now, OFFER_SECONDS).values())
         return SpaceState(
             offer.disk,
             allowance_bytes=-(-headroom // max(1, n_writers)),
             free_bytes=space.free + space.promised,
             reserve_bytes=space.reserve,
-            is_full=self.is_full(space, now),
+            is_full=is_full,
             needs_reclaiming=headroom < band_bytes(space.capacity),
             expects_reclaiming=is_expected,
             lease=offer.lease if self._holder == node else 0,

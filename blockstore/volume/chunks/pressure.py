@@ -79,6 +79,8 @@ class SpacePressure:
         """The pass that runs or waits for its leases."""
         self.takeovers = PendingWork(TAKEOVER_DELAY_SECONDS)
         """Volumes that are being taken over may have garbage, but cannot make plans yet."""
+        self._rebalancing = PendingWork()
+        self._movable = frozenset[DiskId]()
         self._heard_at: dict[DiskId, float] = {}
         self._allowances: dict[DiskId, int] = {}
         self._reclaimable = frozenset[DiskId]()
@@ -113,7 +115,7 @@ class SpacePressure:
         if state.is_full != (disk in full):
             return True  # Placement and refusals follow the heartbeats, which will agree shortly.
         if state.is_full:
-            return state.expects_reclaiming or disk in self._reclaimable
+            return state.expects_reclaiming or disk in self._reclaimable or disk in self._movable
         return self._allowances[disk] <= 0
 
     def try_admit(self, need: SpaceNeed, since: float, full: frozenset[DiskId]) -> bool:
@@ -136,6 +138,19 @@ class SpacePressure:
         """Return when a disk last confirmed that it is being reclaimed. A stalled pass makes no offer."""
         times = (self._heard_at[disk] for disk, state in self.states.items() if state.expects_reclaiming)
         return max(times, default=-math.inf)
+
+    # --- rebalancing
+
+    def find_exhausted(self) -> frozenset[DiskId]:
+        """Return the disks without headroom on which this node has nothing to reclaim."""
+        blocked = frozenset(disk for disk, state in self.states.items() if state.allowance_bytes <= 0)
+        return blocked - self._reclaimable
+
+    def on_movable(self, disks: frozenset[DiskId], moved_at: float, now: float) -> None:
+        """Adopt the exhausted disks that rebalancing can relieve, and when a fragment was last rebuilt."""
+        self._rebalancing.advanced_at = moved_at
+        self._rebalancing.observe(now, is_pending=bool(disks))
+        self._movable = disks if self._rebalancing.is_awaited else frozenset()
 
     # --- passes
 
@@ -177,4 +192,6 @@ class SpacePressure:
                 # A pass that holds a lease goes first, because that disk is idle while it waits.
                 cost = plan.cost if disk == min(plan.leased_disks & self.short) else 0.0
                 return SpaceOffer(disk, True, is_writing, current.number, cost, plan.chunks, current.progress)
-        return SpaceOffer(disk, can_reclaim or self.takeovers.is_awaited, is_writing)
+        return SpaceOffer(
+            disk, can_reclaim or self.takeovers.is_awaited, is_writing, can_rebalance=disk in self._movable
+        )

@@ -52,6 +52,10 @@ class Reclaimer(Protocol):
         self, short: frozenset[DiskId], states: Mapping[DiskId, SpaceState]
     ) -> list[ReclaimPlan]: ...
 
+    def request_rebalancing(self, disks: frozenset[DiskId]) -> tuple[frozenset[DiskId], float]:
+        """Return those of the disks that fragments will soon leave, and when one was last rebuilt."""
+        ...
+
     def start(self, plan: ReclaimPlan, *, needs_reserve: bool) -> None: ...
 
     def find_progress(self) -> tuple[float, float] | None:
@@ -240,6 +244,17 @@ class SpaceCoordinator:
             if not n_asked % VOLUMES_PER_STEP:
                 await trio.lowlevel.checkpoint()
         self.pressure.on_plans(plans, began)
+        await self._request_rebalancing()
+
+    async def _request_rebalancing(self) -> None:
+        exhausted, movable, moved_at = self.pressure.find_exhausted(), frozenset[DiskId](), -math.inf
+        for n_asked, volume in enumerate(list(self._volumes) if exhausted else (), 1):
+            if volume in self._volumes:
+                disks, at = self._volumes[volume].request_rebalancing(exhausted)
+                movable, moved_at = movable | disks, max(moved_at, at)
+            if not n_asked % VOLUMES_PER_STEP:
+                await trio.lowlevel.checkpoint()
+        self.pressure.on_movable(movable, moved_at, self._clock.now())
 
     def _start_pass(self) -> None:
         current = self.pressure.current

@@ -57,8 +57,8 @@ class RebalanceRound:
     ) -> None:
         """Plan the round. Replicas on `local_disks` stay on their node, because the owner reads them."""
         self.moves: list[Move] = []
-        self.is_possible = False
-        """Whether some fragment can move. A small volume can still draw no move in this round."""
+        self.sources = frozenset[DiskId]()
+        """The disks that some fragment can leave. A small volume can still draw no move in this round."""
         self._table, self._loads, self._local_disks = table, loads, local_disks
         self._moved: Counter[DiskId] = Counter()
         """The bytes that this round has added to each disk, or removed from it if negative."""
@@ -67,6 +67,10 @@ class RebalanceRound:
         )
         if self._emptiest_first and is_uneven(loads.values()):
             self._plan(disks, rng)
+
+    @property
+    def is_possible(self) -> bool:
+        return bool(self.sources)
 
     def _plan(self, disks: Mapping[DiskId, TopologyDisk], rng: random.Random) -> None:
         """Choose the volume's share of each disk's excess among the fragments that can move."""
@@ -84,7 +88,7 @@ class RebalanceRound:
                 to_nearest.setdefault(disk, []).append(move)
                 if min(source.excess(mean), -target.excess(mean)) >= move.n_bytes / 2:
                     to_mean.setdefault(disk, []).append(replace(move, utilization=mean))
-        self.is_possible = bool(to_nearest)
+        self.sources = frozenset(to_nearest)
         for disk, moves in (to_mean or to_nearest).items():
             volume_bytes = sum(group.length_bytes for group in groups[disk])
             self.moves += _take_share(moves, self._loads[disk], volume_bytes, rng)

@@ -13,6 +13,8 @@ import weakref
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Protocol
 
+import trio
+
 from blockstore.chunk.client import DataWriter
 from blockstore.codec.messages import Placement, SpaceState
 from blockstore.errors import BlockStoreError
@@ -34,6 +36,7 @@ from blockstore.volume.journal.control_record import Deposed
 from blockstore.volume.journal.owner_context import OwnerContext
 from blockstore.volume.journal.writer_driver import JournalDriver
 from blockstore.volume.maintenance.packing_driver import ValuePacker
+from blockstore.volume.maintenance.repair import RepairDriver
 from blockstore.volume.maintenance.tasks import VolumeMaintenance
 
 log = logging.getLogger("blockstore.volume")
@@ -50,6 +53,8 @@ FAILED_PASSES_MAX, FAILED_PASSES_SECONDS = 8, 10.0
 
 class ReclaimingHost(Protocol):
     """The parts of a volume's service that its passes need."""
+
+    repair: RepairDriver
 
     @property
     def is_awake(self) -> bool: ...
@@ -178,6 +183,14 @@ class VolumeReclaimer:
         usable = (world.live_disks() & of_class) - world.full_disks().difference(source.disks)
         groups = groups_for_new_chunk(world.control.views, policy, usable)
         return choose_target(source, policy, groups, usable, world.unhealthy_disks())
+
+    def request_rebalancing(self, disks: frozenset[DiskId]) -> tuple[frozenset[DiskId], float]:
+        repair = self._host.repair
+        movable = disks & repair.find_movable_disks()
+        if not movable.isdisjoint(self._services.full_disks()):
+            repair.balance_soon()
+            self._host.start_awake(trio.lowlevel.checkpoint)
+        return movable, repair.rebuilt_at
 
     # --- passes
 

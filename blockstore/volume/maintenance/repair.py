@@ -70,6 +70,8 @@ REPAIR_SECONDS = 120.0
 RESEND_SECONDS = 10.0
 PAUSE_SECONDS = 5.0
 """How long a disk gets no repairs after it has rejected or failed one."""
+URGENT_BALANCE_SECONDS = 2.0
+"""The pause between rounds of rebalancing that relieve a full disk."""
 
 
 def find_disk_loads(services: OwnerServices) -> dict[DiskId, DiskLoad]:
@@ -116,6 +118,9 @@ class RepairDriver:
         self._planned_disks = frozenset[DiskId]()
         """The disks that earlier rounds of rebalancing have considered."""
         self._balance_at = float("-inf")
+        self._movable, self._movable_until = frozenset[DiskId](), float("-inf")
+        self.rebuilt_at = float("-inf")
+        """When a repair or a move last succeeded."""
         self._complete_at = self._services.clock.now() + DEGRADED_SECONDS_MAX
         """When to seal open chunks that lack a fragment only because a disk is slow."""
         self._hand_over_to = leave_to
@@ -477,15 +482,28 @@ class RepairDriver:
             self._better_owner = None
         elif await self._check_failback(local_replica_disks(loads, loads)):
             return
-        disks = {disk.disk: disk for disk in topology_of(world.control.views).disks}
-        local_disks = local_replica_disks(world.local_disks(), loads)
-        self._round = plan_round(self._table, disks, loads, local_disks, self._rng)
+        self._round = self._plan_round(loads)
         if self._round.moves:
             text = (
                 f"Rebalancing volume {self._volume} onto emptier disks (fragments to move: "
                 f"{len(self._round.moves)})."
             )
             world.control.event("rebalance", text)
+
+    def _plan_round(self, loads: Mapping[DiskId, DiskLoad]) -> RebalanceRound:
+        disks = {disk.disk: disk for disk in topology_of(self._services.control.views).disks}
+        local_disks = local_replica_disks(self._services.local_disks(), loads)
+        return plan_round(self._table, disks, loads, local_disks, self._rng)
+
+    def find_movable_disks(self) -> frozenset[DiskId]:
+        """Return the disks from which a round could move fragments, as of the last second."""
+        if (now := self._services.clock.now()) >= self._movable_until:
+            self._movable = self._plan_round(find_disk_loads(self._services)).sources
+            self._movable_until = now + 1
+        return self._movable
+
+    def balance_soon(self) -> None:
+        self._balance_at = min(self._balance_at, self._services.clock.now() + URGENT_BALANCE_SECONDS)
 
     async def _check_failback(self, eligible_disks: Collection[DiskId]) -> bool:
         """Return True if another node should own the volume, and hand it over on the second such check.
@@ -540,6 +558,7 @@ class RepairDriver:
             if self._table.find(task.chunk) is None:  # The drop did not cover the new fragment.
                 self._garbage.add(task.chunk, (disk,))
             is_whole = True
+            self.rebuilt_at = world.clock.now()
             self.core.on_repaired(length, world.clock.now() - began)
         except BlockStoreError as error:
             self._paused[disk] = world.clock.now() + PAUSE_SECONDS

@@ -201,3 +201,20 @@ def test_canceled_put_makes_space_for_the_next():
         assert await case.bucket.get("next") == work.pool * 2
 
     run_scaled("replicated(1)", 1, script)
+
+
+def test_write_waits_until_rebalancing_has_relieved_the_full_disks():
+    async def script(case):
+        work = SteadyWorkload(case, "replicated(3)", seed=1)
+        await work.create(12 * MiB)
+        await case.store.drain_node(4)
+        await trio.sleep(3)
+        with pytest.raises(NoSpace):
+            await work.load(0, 1.0)
+        await case.store.keep_node(4)
+        await trio.sleep(0.5)
+        with trio.fail_after(15):
+            await work.load(1, 0.05)
+        await work.verify()
+
+    run_scaled("replicated(3)", 4, script)

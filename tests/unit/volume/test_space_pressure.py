@@ -140,6 +140,23 @@ def test_takeovers_count_as_an_offer_while_they_advance():
     assert [offers(131, is_pending=False), offers(132), offers(133)] == [False, False, True]
 
 
+def test_refused_write_waits_while_another_node_advances_with_rebalancing():
+    arbiter, mover, writer, full = WorkspaceArbiter(), SpacePressure(), SpacePressure(), frozenset({1})
+
+    def waits(now, moved_at):
+        mover.on_movable(full, moved_at, now)
+        for node, pressure in enumerate((mover, writer)):
+            pressure.set_short(full)
+            arbiter.on_offer(node, pressure.offer_for(1, is_writing=True), now)
+            pressure.on_response(full, [arbiter.state_for(node, NO_HEADROOM, now)], now)
+            pressure.on_plans([], now)
+        assert mover.find_exhausted() == full
+        assert writer.try_admit(SpaceNeed((1, 2), 1), now, full), "it can avoid the disk"
+        return not writer.try_admit(SpaceNeed(full, 0, is_refused=True), now, full)
+
+    assert [waits(0, 0), waits(80, 30), waits(90, 30)] == [True, True, False]
+
+
 class ClusterModel:
     """Four owners' nodes that overwrite and reclaim on overlapping groups of five disks."""
 
