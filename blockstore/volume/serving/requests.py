@@ -91,6 +91,7 @@ from blockstore.config import (
     VALUE_BYTES_MAX,
 )
 from blockstore.errors import Busy, Corrupt, InvalidRequest, NotFound
+from blockstore.models.block import MERGE_PERMIT_KEY
 from blockstore.runtime.interfaces import ExpectedRefusal
 from blockstore.volume.journal.roles import HANDOVER_STEPS, STEPS
 from blockstore.volume.journal.state import VolumeState, keys_of
@@ -260,11 +261,14 @@ def _check_level(level: int, required: int) -> None:
 def is_multipart_record(record: JournalRecord) -> bool:
     """Return True if the record joins keys or refers to a hidden key, as multipart uploads do.
 
-    Releases below feature level 4 cannot read joins and would expose hidden keys.
+    Releases below feature level 4 cannot read joins and would expose hidden keys. A device's merge permit is
+    exempt, because its writer must be able to renew or withdraw it after such a node has joined.
     """
     if isinstance(record, PutRecord):  # Fast path that avoids building a tuple.
         return record.key.startswith(HIDDEN)
-    return isinstance(record, JoinRecord) or any(key.startswith(HIDDEN) for key in keys_of(record))
+    return isinstance(record, JoinRecord) or any(
+        key.startswith(HIDDEN) and key != MERGE_PERMIT_KEY for key in keys_of(record)
+    )
 
 
 def _put_record(op: Put, call: VolumeCall, payload: memoryview) -> tuple[JournalRecord, memoryview | None]:
