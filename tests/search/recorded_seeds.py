@@ -15,8 +15,9 @@ from tests.support.simulation.cores.timed import run_timed
 from tests.support.simulation.cores.walk import run_walk
 from tests.support.simulation.coverage import run_retiring_seed
 from tests.support.simulation.parallel import run_shares, share_seeds
-from tests.support.simulation.regression_seeds import REGRESSION_SEEDS, RETIRING_SEEDS
+from tests.support.simulation.regression_seeds import REGRESSION_SEEDS, RETIRING_SEEDS, SPACE_SEEDS
 from tests.support.simulation.report import show
+from tests.support.simulation.space.seed import run_space_seed
 
 
 def main() -> int:
@@ -39,6 +40,8 @@ def _replay_all() -> Iterator[str]:
         yield format_failures(run_here(run_walk, [seed]), " --walk")
     for outcome in run_shares(share_seeds(REGRESSION_SEEDS)):
         yield show(outcome) if outcome.violations else ""
+    for outcome in run_shares(share_seeds(SPACE_SEEDS), run_space_seed):
+        yield show(outcome, is_space=True) if outcome.violations else ""
     for seed in RETIRING_SEEDS:
         outcome, _ = run_retiring_seed(seed)
         report = f"{show(outcome)}\n    with the same settings: --cover-retiring {seed}"

@@ -52,6 +52,8 @@ class SimOperator:
         """
         self.n_drained = self.n_removed = self.n_serviced = 0
         """Counts of nodes drained temporarily, removed, and stopped for service."""
+        self.joining_level = 0
+        """The feature level of the nodes that join and never start."""
         self.destroy_lock = trio.Lock()
         """Serializes actions that destroy the contents of a disk."""
         self._cluster, self._plan, self._watch, self._store = cluster, plan, watch, store
@@ -133,7 +135,9 @@ class SimOperator:
         name, host = f"late-{self._n_joined}", f"10.0.1.{self._n_joined}"
         request = self._store._cluster.next_request()
         self._cluster.world.machine(name, address=Address(host, 7440))
-        message = JoinNode(b"", host, 7440, 7441, "", host, b"", (name,), (GiB,), request)
+        message = JoinNode(
+            b"", host, 7440, 7441, "", host, b"", (name,), (GiB,), request, level=self.joining_level
+        )
         if machine_name := self._cluster.nodes[0].machine_name:
             # A zone or machine of its own could attract a policy that does not fit after the node's removal.
             message = replace(message, zone=(), level=LEVEL, machine=machine_name)

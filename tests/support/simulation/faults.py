@@ -80,8 +80,8 @@ class ClusterFaultInjector:
             victim = cluster.node(plan.victim)
             watch.rotten_disks.update(location.disk for location in victim.node_file.disks)
 
-    async def run(self) -> None:
-        """Inject all planned faults and wait until they have ended."""
+    async def run(self, prepare: Callable[[], Awaitable[None]] | None = None) -> None:
+        """Inject all planned faults and wait until they have ended. `prepare` runs before each."""
         self._world.spy = self._on_message
         try:
             async with trio.open_nursery() as nursery:
@@ -92,6 +92,8 @@ class ClusterFaultInjector:
                     if fault.kind in NODE_KINDS:
                         # Acquire here to preserve the pause between two faults.
                         await self._one_at_a_time.acquire_on_behalf_of(fault)
+                    if prepare is not None:
+                        await prepare()
                     nursery.start_soon(self._inject, fault)
         finally:
             self._world.spy = None

@@ -81,3 +81,15 @@ RETIRING_SEEDS: dict[int, RecordedBug] = {
     ),
 }
 """These seeds run with `settings.RETIRING`."""
+
+SPACE_SEEDS: dict[int, RecordedBug] = {
+    18: RecordedBug(
+        "After a canceled drain, writes failed until rebalancing had relieved the other disks.",
+        ("full_disks_refuse_before_rebalancing",),
+    ),
+    110: RecordedBug(
+        "After a node of an old release had joined, a device's writer could not resolve a canceled write.",
+        ("merge_permit_is_refused_after_old_join",),
+    ),
+}
+"""These seeds run with `--space`."""

@@ -7,7 +7,7 @@ import re
 from tests.search.mutants.patch import PATCHES, parse
 from tests.support.paths import ROOT
 from tests.support.simulation.cores.regression_seeds import TIMED, WALKS
-from tests.support.simulation.regression_seeds import REGRESSION_SEEDS, RETIRING_SEEDS
+from tests.support.simulation.regression_seeds import REGRESSION_SEEDS, RETIRING_SEEDS, SPACE_SEEDS
 
 SEED_RUNNER = re.compile(r"\b(run_(seeds?|shares|timed|walk|retiring_seed)|try_seed)\b")
 
@@ -18,7 +18,7 @@ def replays_seeds(test_id: str) -> bool:
 
 
 def test_every_record_names_mutants_with_direct_killers() -> None:
-    for records in (REGRESSION_SEEDS, RETIRING_SEEDS, TIMED, WALKS):
+    for records in (REGRESSION_SEEDS, RETIRING_SEEDS, SPACE_SEEDS, TIMED, WALKS):
         for seed, bug in records.items():
             assert bug.mutants, f"seed {seed} names no mutant"
             for name in bug.mutants:

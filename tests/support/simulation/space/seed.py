@@ -8,6 +8,7 @@ import random
 import trio
 
 from blockstore.admin.stored_policy import pin_stored_domain
+from blockstore.codec.feature_level import LEVEL
 from tests.support.simulation import idle_phases, settings
 from tests.support.simulation.bootstrap import DISK
 from tests.support.simulation.cluster import SimCluster
@@ -33,9 +34,10 @@ from tests.support.simulator.world import SimulatedWorld, TraceListener
 
 VOLUME_KINDS: dict[str, type[FilledVolume]] = {"bucket": FilledBucket, "device": FilledDevice}
 WRITTEN_SHARE = 0.3
-"""The part of the capacity that is written before the faults, and again after them."""
-PACED_SHARE_PER_SECOND = 0.02
+"""The part of the capacity that is written before the faults. Half as much follows them."""
+PACED_SHARE_PER_SECOND = 0.01
 """The part of the capacity that is written per second in between, which bounds a seed's CPU time."""
+BURST_SECONDS_MAX = 0.7
 QUIET_SECONDS, WORK_SECONDS_MAX = 15.0, 90.0
 """Background work has ended if nothing is written for the first time, which must begin within the second."""
 
@@ -96,6 +98,7 @@ class _SpaceSeed:
             self._faults = ClusterFaultInjector(
                 cluster, plan.faults, self._watch, store, policies, self._world.fork()
             )
+            self._faults.administrator.joining_level = LEVEL  # The invariant excludes older releases.
             nursery.start_soon(self._monitor, nursery.cancel_scope)
             await self._wait_until_up()
             for filled in sorted(clients.volumes, key=lambda filled: not filled.plan.is_idle):
@@ -144,13 +147,21 @@ class _SpaceSeed:
             if not self._clients.counts["polls during a pass"]:
                 await self._wait_for_writes()
             self._is_paced = True
-            await self._faults.run()
+            await self._faults.run(self._provoke_pass)
             self._world.log("all faults are over")
             await self._wait_until_up()
             self._is_paced = False
-            await self._wait_for_writes()
+            await self._wait_for_writes(WRITTEN_SHARE / 2)
             self._is_stopping = True
         self._world.log("the clients have stopped")
+
+    async def _provoke_pass(self) -> None:
+        """Write at full speed until a pass runs, so that the next fault is likely to interrupt it."""
+        self._is_paced = False
+        with trio.move_on_after(BURST_SECONDS_MAX):
+            while not self._has_pass():  # noqa: ASYNC110
+                await trio.sleep(0.01)
+        self._is_paced = True
 
     def _draw_volume(self, rng: random.Random) -> FilledVolume:
         volumes = [volume for volume in self._clients.volumes if not volume.plan.is_idle]
@@ -176,8 +187,8 @@ class _SpaceSeed:
 
     # --- waiting and verification
 
-    async def _wait_for_writes(self) -> None:
-        goal = self._clients.written_bytes + WRITTEN_SHARE * self._plan.capacity_bytes
+    async def _wait_for_writes(self, share: float = WRITTEN_SHARE) -> None:
+        goal = self._clients.written_bytes + share * self._plan.capacity_bytes
         while self._clients.written_bytes < goal:  # noqa: ASYNC110
             await trio.sleep(CHECK_SECONDS)
 
