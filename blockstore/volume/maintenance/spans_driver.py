@@ -64,9 +64,10 @@ class OwnerSpanMerger:
 
     @property
     def _is_enabled(self) -> bool:
+        keys = self._state.map
         return (
             self._context.record.kind == block.KIND
-            and self._state.map.n_live > DISCARDED_MIN
+            and keys.n_live - keys.usage.n_bytes // block.SPAN_BYTES > DISCARDED_MIN  # About the blocks.
             and not (self._state.role.published or self._services.is_read_only)
             and self._services.control.views.common_level() >= LEVEL_WITH_OWNER_MERGES
         )
@@ -79,8 +80,12 @@ class OwnerSpanMerger:
     def _follow_snapshots(self) -> None:
         """Forget the gains after a snapshot, which keeps all bases. Its deletion then outdates the survey."""
         if self._state.newest_seen > self._surveyed_snapshot:
-            self._surveyed_snapshot, self._state.overridden_bytes = self._state.newest_seen, 0
-            self._gain_bytes.clear()
+            self._surveyed_snapshot = self._state.newest_seen
+            self._forget_gains()
+
+    def _forget_gains(self) -> None:
+        self._gain_bytes.clear()
+        self._state.overridden_bytes = 0
 
     def _expire_soon(self) -> None:
         """Survey again once the bases that could not be merged have moved."""
@@ -113,7 +118,7 @@ class OwnerSpanMerger:
     @property
     def has_due_spans(self) -> bool:
         """Whether spans await `merge_due`. On short disks, merging whole chunks writes less."""
-        return bool(self._due) and not self._context.is_space_short()
+        return bool(self._due) and self._is_enabled and not self._context.is_space_short()
 
     @property
     def has_work(self) -> bool:
@@ -127,7 +132,10 @@ class OwnerSpanMerger:
         while True:
             if changed != self._state.changed:
                 changed, changed_at = self._state.changed, clock.now()
-            if self._is_survey_due(is_idle=clock.now() - changed_at >= SURVEY_IDLE_SECONDS):
+            if not self._is_enabled:
+                self._forget_gains()
+                self._expires_at = -math.inf
+            elif self._is_survey_due(is_idle=clock.now() - changed_at >= SURVEY_IDLE_SECONDS):
                 await self.survey()
             await trio.sleep(SURVEY_POLL_SECONDS)
 

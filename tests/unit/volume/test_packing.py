@@ -32,6 +32,7 @@ from blockstore.volume.maintenance.packing import (
     PackItem,
     choose_chunks,
     items_of,
+    join_adjacent,
     plan_stripes,
     records_of,
 )
@@ -236,3 +237,14 @@ def test_round_respects_byte_limit_but_takes_at_least_one_chunk() -> None:
     assert n_chosen(30, 1, bytes_max=20) == 1
     assert n_chosen(60, bytes_max=20) == 0, "4 MiB are not worth a pass"
     assert n_chosen(60, 60, 60, 60, bytes_max=999) == 4
+
+
+def test_only_adjacent_values_of_one_shard_are_read_together() -> None:
+    chunk = ChunkId(1, 1, 1)
+
+    def value(offset, data, shard=0):
+        return (Extent(chunk, offset, len(data), len(data), crc32c(data), shard),)
+
+    others = [value(5, b"f", shard=1), value(7, b"g", shard=1), value(8, b"h", shard=1) * 2]
+    reads = join_adjacent([value(0, b"ab"), value(2, b"cde"), *others])
+    assert reads == [(value(0, b"abcde"), [2, 3]), (others[0], [1]), (others[1], [1]), (others[2], [2])]
