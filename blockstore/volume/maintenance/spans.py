@@ -1,6 +1,6 @@
 """The owner's view of a block device's spans: which are worth merging, and what replaces their keys.
 
-This module is pure. A merge writes the overriding blocks into a new base. If most of the span was discarded,
+This module is pure. A merge writes the overriding blocks into a new base. If much of the span was discarded,
 it splits the base into its remaining blocks instead. See docs/design/merging.md.
 """
 
@@ -22,6 +22,8 @@ from blockstore.volume.lsm.versioned_map import VersionedMap
 BASE_KEY_BYTES = len(block.span_key(0))
 DISCARDED_MIN = BLOCKS_PER_SPAN // 2
 """A base is split once this many of its blocks are zeroed."""
+SHORT_DISCARDED_MAX = BLOCKS_PER_SPAN // 8
+"""The zeroed blocks that a base may keep on short disks. A gateway would merge a fuller span again."""
 
 Conditions = tuple[tuple[bytes, int], ...]
 
@@ -43,25 +45,28 @@ def is_base_key(key: bytes) -> bool:
 class OverriddenSpan:
     """The current versions of a span that has a base."""
 
-    def __init__(self, key: bytes, base: StoredVersion) -> None:
-        self.key, self.base = key, base
+    def __init__(self, key: bytes, base: StoredVersion, *, is_short: bool) -> None:
+        self.key, self.base, self._is_short = key, base, is_short
         self.blocks: dict[bytes, StoredVersion] = {}
         self.zeroed: dict[bytes, StoredVersion] = {}
         self.is_base_retained = False  # A snapshot or another volume would keep the old base.
         self.is_changed = False  # Some key was written after the newest snapshot.
 
     @property
-    def is_mostly_discarded(self) -> bool:
-        return len(self.zeroed) >= DISCARDED_MIN
+    def should_split(self) -> bool:
+        n_zeroed = len(self.zeroed)
+        return n_zeroed >= DISCARDED_MIN or (
+            self._is_short and n_zeroed > max(SHORT_DISCARDED_MAX, len(self.blocks))
+        )
 
     @property
     def gain_bytes(self) -> int:
         """The live bytes that a merge frees, unless a snapshot keeps them."""
-        return BLOCK_BYTES * (len(self.blocks) + len(self.zeroed) * self.is_mostly_discarded)
+        return BLOCK_BYTES * (len(self.blocks) + len(self.zeroed) * self.should_split)
 
     def is_due(self, *, may_grow: bool) -> bool:
         """Return True if the span is worth merging even though its base need not move."""
-        is_large = len(self.blocks) >= OVERRIDES_MIN or self.is_mostly_discarded
+        is_large = len(self.blocks) >= OVERRIDES_MIN or len(self.zeroed) >= DISCARDED_MIN
         return is_large and self.is_changed and (may_grow or not self.is_base_retained)
 
     def is_in_grace(self, aged_sequence: int) -> bool:
@@ -71,13 +76,13 @@ class OverriddenSpan:
 
     def sources(self) -> dict[bytes, StoredVersion]:
         """Return the versions whose values a merge must read."""
-        return {self.key: self.base, **({} if self.is_mostly_discarded else self.blocks)}
+        return {self.key: self.base, **({} if self.should_split else self.blocks)}
 
     def new_values(self, old: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
         """Return the values to store, given those of `sources`."""
         base = old[self.key]
         starts = {self.key + bytes((number,)): number * BLOCK_BYTES for number in range(BLOCKS_PER_SPAN)}
-        if self.is_mostly_discarded:
+        if self.should_split:
             visible = (key for key in starts if key not in self.blocks and key not in self.zeroed)
             return {key: base[starts[key] : starts[key] + BLOCK_BYTES] for key in visible}
         content = bytearray(base)
@@ -91,7 +96,7 @@ class OverriddenSpan:
 
         A new base keeps the keys of zeroed blocks, so that they remain holes and add up with later discards.
         """
-        if self.is_mostly_discarded:
+        if self.should_split:
             meta, expected, deleted = self.base.meta, ABSENT, {self.key: self.base, **self.zeroed}
         else:
             versions = {self.key: self.base, **self.blocks, **self.zeroed}.items()
@@ -107,7 +112,7 @@ class OverriddenSpan:
 
 
 def assemble_span(
-    states: Iterable[tuple[bytes, KeyState]], volume: VolumeId, newest_snapshot: int
+    states: Iterable[tuple[bytes, KeyState]], volume: VolumeId, newest_snapshot: int, *, is_short: bool
 ) -> OverriddenSpan | None:
     """Return the span with these sorted keys, or None if a merge gains nothing or a key is not understood."""
     span = None
@@ -123,7 +128,7 @@ def assemble_span(
         if span is None:
             if not is_base_key(key) or version.size != SPAN_BYTES:
                 return None
-            span = OverriddenSpan(key, version)
+            span = OverriddenSpan(key, version, is_short=is_short)
             span.is_base_retained = is_retained
         elif len(key) == BASE_KEY_BYTES + 1 and version.size in (0, BLOCK_BYTES):
             (span.blocks if version.size else span.zeroed)[key] = version
@@ -154,7 +159,7 @@ class SpanSurvey:
 
     def __init__(self, volume: VolumeId, newest_snapshot: int, aged_sequence: int, *, may_grow: bool) -> None:
         self.gain_bytes = Counter[ChunkId]()
-        """What merging the spans whose bases are in a chunk would free."""
+        """What merging the spans whose bases are in a chunk would free on short disks."""
         self.due: list[bytes] = []
         self.has_spans_in_grace = False
         self._volume, self._newest_snapshot, self._aged_sequence = volume, newest_snapshot, aged_sequence
@@ -172,7 +177,8 @@ class SpanSurvey:
             self._finish_span()
 
     def _finish_span(self) -> None:
-        span, self._states = assemble_span(self._states, self._volume, self._newest_snapshot), []
+        span = assemble_span(self._states, self._volume, self._newest_snapshot, is_short=True)
+        self._states = []
         if span is None:
             return
         if span.is_in_grace(self._aged_sequence):

@@ -57,7 +57,7 @@ class OwnerSpanMerger:
         self._ages = SequenceAges()
         self._lock = trio.Lock()
         self._surveyed_records = self._surveyed_snapshot = self._surveyed_change = 0
-        self._was_permitted = False
+        self._was_permitted = self._has_moved_gains = False
         self._expires_at = -math.inf  # When the survey is outdated even without a change.
 
     # --- surveys
@@ -105,7 +105,7 @@ class OwnerSpanMerger:
     @property
     def may_hide_garbage(self) -> bool:
         """Whether a new survey could find something to reclaim."""
-        return self._is_enabled and self._count_changed() >= DISCARDED_MIN
+        return self._is_enabled and (self._has_moved_gains or self._count_changed() >= DISCARDED_MIN)
 
     def _is_survey_due(self, *, is_idle: bool) -> bool:
         return self._is_enabled and is_survey_due(
@@ -145,6 +145,7 @@ class OwnerSpanMerger:
             if not self.may_hide_garbage:
                 return
             basis = self._context.core.journal.written_records, self._state.newest_seen, self._state.changed
+            self._has_moved_gains = False
             try:
                 await self._scan()
             except BlockStoreError as error:
@@ -192,6 +193,8 @@ class OwnerSpanMerger:
 
         if self._is_enabled:
             await self._merge(packer, list(filter(is_base_key, keys)), must_move)
+            if not self._context.is_space_short() and any(self._gain_bytes[chunk] for chunk in chunks):
+                self._has_moved_gains = True  # Bases move without being split.
 
     async def _merge(
         self, packer: ValuePacker, keys: Sequence[bytes], is_wanted: Callable[[OverriddenSpan], bool]
@@ -214,7 +217,9 @@ class OwnerSpanMerger:
         state, aged, spans = self._state, self._find_aged_sequence(), list[OverriddenSpan]()
         for key in keys:
             states, _ = state.map.states_from(key, sys.maxsize, key + b"\xff\xff")
-            span = assemble_span(states, state.volume, state.newest_seen)
+            span = assemble_span(
+                states, state.volume, state.newest_seen, is_short=self._context.is_space_short()
+            )
             if span is not None and not span.is_in_grace(aged):
                 spans.append(span)
         return find_permit(state.map, state.volume), spans

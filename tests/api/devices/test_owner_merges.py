@@ -14,6 +14,7 @@ from blockstore.devices.reading import fetch_span
 from blockstore.ids import KiB, MiB
 from blockstore.models import block
 from blockstore.models.block import WriterRecord
+from blockstore.volume.journal.owner_context import OwnerContext
 from blockstore.volume.maintenance import spans, spans_driver
 from blockstore.volume.maintenance.tasks import VolumeMaintenance
 from tests.support.waiting import async_wait_until
@@ -258,6 +259,18 @@ async def test_discards_add_up_across_merges(vm):
     await vm.discard(100 * BLOCK, 50 * BLOCK)
     await vm.merge()
     assert await vm.shape() == (False, 106)
+    await vm.check()
+
+
+@pytest.mark.parametrize(("is_short", "shape"), [(False, (True, 100)), (True, (False, 156))])
+async def test_short_disks_reclaim_smaller_discards(vm, monkeypatch, is_short, shape):
+    monkeypatch.setattr(OwnerContext, "is_space_short", lambda _: is_short)
+    await vm.discard(0, 100 * BLOCK)
+    await vm.merge()
+    chunk = vm.spans._state.map.find(block.span_key(0)).extents[0].chunk
+    assert vm.spans.find_gain(chunk) == 100 * BLOCK
+    await vm.packer.empty({chunk})
+    assert await vm.shape() == shape
     await vm.check()
 
 

@@ -13,6 +13,7 @@ from blockstore.control.health.findings import Concern, Finding, HealthCode
 from blockstore.control.health.observation import ClusterObservation, report_of
 from blockstore.control.state.views import Views
 from blockstore.formatting import format_size
+from blockstore.placement.reserves import reserve_bytes
 
 DISK_FULL = HealthCode(
     "disk-full",
@@ -60,7 +61,7 @@ def check_free_space(
                     what=f"Disk {disk} of node {node} is full.",
                     impact="Writes that need this disk fail. Reads and deletes still work.",
                     recovery="The space of deleted data is reclaimed, unless a snapshot keeps it.",
-                    action="Add disks or nodes, or delete data.",
+                    action=_advise_on_full_disk(usage, record.capacity if record else 0),
                 )
             elif record is not None and record.capacity and used >= config.DISK_NEARLY_FULL * record.capacity:
                 code = DISK_NEARLY_FULL
@@ -77,6 +78,16 @@ def check_free_space(
                 )
             elif record is not None and usage is not None:
                 yield from _check_usable_share(record, usage)
+
+
+def _advise_on_full_disk(usage: DiskUsage | None, capacity: int) -> str:
+    advice = "Add disks or nodes, or delete data."
+    if usage is None or usage.reclaimable_bytes < config.CHUNK_BYTES_MAX:
+        return advice
+    return (
+        f"{advice} About {format_size(usage.reclaimable_bytes)} can be reclaimed. If that does not begin, "
+        f"free {format_size(reserve_bytes(capacity) + config.CHUNK_BYTES_MAX)} on the disk's file system."
+    )
 
 
 def _check_usable_share(disk: DiskRecord, usage: DiskUsage) -> Iterable[Finding]:
@@ -103,6 +114,6 @@ def check_slowed_writes(observed: ClusterObservation) -> Iterable[Finding]:
                 severity="info",
                 what=f"Writes to the volumes of node {node} are slowed while space is reclaimed.",
                 impact="Writes take longer. Reads and deletes do not wait.",
-                recovery="Writes proceed as fast as overwritten and deleted data is reclaimed.",
+                recovery="Writes proceed as fast as garbage is reclaimed, for as long as there is any.",
                 action="For faster writes, add disks or delete data.",
             )
