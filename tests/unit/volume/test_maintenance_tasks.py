@@ -76,7 +76,8 @@ class MaintenanceHarness:
             services=world, record=record, control_record=self.record, policy=Policy.parse("replicated(2)"),
             core=owner, state=self.state, garbage=self.garbage,
         )  # fmt: skip
-        self.maintenance = VolumeMaintenance(context, self.journal, self.last, packer, flattening)
+        spans = SimpleNamespace(has_work=False, has_due_spans=False)
+        self.maintenance = VolumeMaintenance(context, self.journal, self.last, packer, flattening, spans)
 
     def is_due(self, seconds_since: float = 0.0) -> bool:
         return self.maintenance._is_checkpoint_due(trio.current_time() - seconds_since)
