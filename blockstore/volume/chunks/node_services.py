@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol
@@ -90,15 +91,24 @@ class OwnerServices:
     def disk_headroom(self, disk_class: str) -> tuple[DiskHeadroom, ...]:
         """Return the space on the live disks of a class that accept new chunks.
 
-        The figures are current for local disks and as last reported for remote ones.
+        The figures are current for local disks and as last reported for remote ones. Garbage that this node
+        has heard of counts as free.
         """
         used, local_free = self.control.used_bytes(), self.local.free_bytes()
         file_systems = {disk.disk: disk.file_system for disk in self.control.views.disks_of(self.me)}
         n_sharing = count_sharing(self.control.views, file_systems)
         local_free = {disk: free // n_sharing.get(disk, 1) for disk, free in local_free.items()}
+        garbage = Counter[DiskId]()
+        for report in self.control.heartbeats.all_reports():
+            garbage.update(
+                {part.disk: part.reclaimable_bytes for part in report.space.owned} if report.space else ()
+            )
         writable = self.live_disks() - self.full_disks()
         return tuple(
-            DiskHeadroom(disk.capacity, local_free.get(disk.disk, disk.capacity - used.get(disk.disk, 0)))
+            DiskHeadroom(
+                disk.capacity,
+                local_free.get(disk.disk, disk.capacity - used.get(disk.disk, 0)) + garbage[disk.disk],
+            )
             for disk in self.control.views.disks()
             if disk.disk in writable and disk.disk_class == disk_class
         )

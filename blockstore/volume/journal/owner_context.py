@@ -80,4 +80,8 @@ class OwnerContext:
                 f"{-(-missing // MiB)} MiB to start: free or add that much on the file system of each full "
                 "disk, or delete data."
             )
+        if self.state.lacks_merge_permit:
+            error.with_remedy(
+                "To reclaim this device's overwritten data, open it for writing with release 0.5.0 or later."
+            )
         return error

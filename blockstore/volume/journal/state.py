@@ -176,6 +176,7 @@ class VolumeState:
         self.marks: StoredMarks | None = None
         self.overridden_bytes = 0
         """An estimate of the live bytes that merging a device's spans would free. It is not stored."""
+        self.lacks_merge_permit = False  # As of the last survey of a device's spans.
 
     # --- reading
 

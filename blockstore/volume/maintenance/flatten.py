@@ -19,7 +19,7 @@ ends after the last step, after `STUCK_SECONDS` without progress, or when the ow
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 import trio
 
@@ -56,11 +56,13 @@ class CloneFlattener:
         tenure: OwnerContext,
         checkpointer: Checkpointer,
         new_packer: Callable[[Callable[[], bool]], ValuePacker],
+        wait_for_space: Callable[[int], Awaitable[None]],
     ) -> None:
         """Create the task. `new_packer` builds a packer that continues while the given predicate is true."""
         self._services, self._control_record, self._core = tenure.services, tenure.control_record, tenure.core
         self._policy, self._checkpointer, self._commit = tenure.policy, checkpointer, tenure.commit
         self._packer = new_packer(weak_callback(self._should_continue))
+        self._packer.wait_for_space = wait_for_space
         self._volume, self._state = tenure.state.volume, tenure.state
         self._waits_for = ""
         self._shared_bytes, self._measured_at = 0, float("-inf")

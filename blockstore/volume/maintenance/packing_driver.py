@@ -74,6 +74,8 @@ class ValuePacker:
         self.padding_bytes: dict[ChunkId, int] = {}
         """The padding in the chunks that an urgent packer has written."""
         self._is_urgent, self._before_move = is_urgent, before_move
+        self.wait_for_space: Callable[[int], Awaitable[None]] | None = None
+        """Paces a packer whose copies free nothing, so that they stay out of the disks' workspace."""
         self._step = SoftDeadline(0.0)
         self.moved_bytes = self.moved_values = 0
         self._services, self._state, self._writer, self._k = (
@@ -340,6 +342,8 @@ class ValuePacker:
 
     async def _write(self, data: bytes) -> tuple[Extent, ...]:
         """Write the data, remember the chunks used, and return the extents."""
+        if self.wait_for_space is not None:
+            await self.wait_for_space(len(data) // self._k)
         extents = await self._writer.write(data, self._next_step())
         self.pass_bytes += len(data)
         for extent in extents:

@@ -57,7 +57,7 @@ class OwnerSpanMerger:
         self._ages = SequenceAges()
         self._lock = trio.Lock()
         self._surveyed_records = self._surveyed_snapshot = self._surveyed_change = 0
-        self._was_permitted = self._has_moved_gains = False
+        self._has_moved_gains = False
         self._expires_at = -math.inf  # When the survey is outdated even without a change.
 
     # --- surveys
@@ -100,7 +100,7 @@ class OwnerSpanMerger:
         if state.changed == self._surveyed_change:
             return 0
         n_written = self._context.core.journal.written_records - self._surveyed_records
-        return n_written if self._was_permitted else state.map.n_live
+        return state.map.n_live if state.lacks_merge_permit else n_written
 
     @property
     def may_hide_garbage(self) -> bool:
@@ -165,7 +165,7 @@ class OwnerSpanMerger:
             survey.add(states, is_last=not start)
             self.surveyed_at = clock.now()
         self._gain_bytes, self._due = survey.gain_bytes, survey.due
-        self._was_permitted = is_permitted
+        state.lacks_merge_permit = not is_permitted
         self._expires_at = clock.now() + (GRACE_SECONDS if survey.has_spans_in_grace else math.inf)
         state.overridden_bytes = self._gain_bytes.total()
 
@@ -204,7 +204,7 @@ class OwnerSpanMerger:
             permit, spans = await self._read_index(
                 partial(self._find_spans, keys[at : at + SPANS_PER_APPEND])
             )
-            if self._was_permitted and not permit:
+            if not (permit or self._state.lacks_merge_permit):
                 self._expire_soon()
             if not permit or not packer.should_continue():
                 return

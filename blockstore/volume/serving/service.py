@@ -258,7 +258,9 @@ class VolumeService:
         self._packer = self._writers.new_packer(
             lambda: this.maintenance.may_continue_packing(), spans.merge_moving
         )
-        self._flattening = CloneFlattener(tenure, self.checkpointer, self._writers.new_packer)
+        self._flattening = CloneFlattener(
+            tenure, self.checkpointer, self._writers.new_packer, self._space.wait_to_copy
+        )
         self.maintenance = VolumeMaintenance(
             tenure, self.journal, self.checkpointer, self._packer, self._flattening, spans
         )

@@ -21,6 +21,7 @@ from blockstore.codec.messages import (
     WriteMany,
 )
 from blockstore.config import APPEND_BYTES_MAX
+from blockstore.errors import BlockStoreError
 from blockstore.ids import ChunkId, DiskId
 from blockstore.placement.policy import Policy
 from blockstore.volume.chunks.entry import RUN
@@ -63,12 +64,23 @@ class SpaceAdmission:
 
     async def wait_to_merge(self, n_bytes: int) -> None:
         """Wait until a merge of runs may write `n_bytes`, or for as long as a client's write would."""
-        space = self._services.space
-        if space.pressure.short:
-            ended, chunks = trio.Event(), [chunk for chunk, _ in self._context.state.chunks.open_chunks(RUN)]
-            need = SpaceNeed(self._disks_of(chunks), n_bytes)
-            if space.hold((self._context.record.volume, ended), lambda _: need, lambda _: ended.set()):
-                await ended.wait()
+        if self._services.space.pressure.short:
+            chunks = [chunk for chunk, _ in self._context.state.chunks.open_chunks(RUN)]
+            await self._wait(SpaceNeed(self._disks_of(chunks), n_bytes))
+
+    async def wait_to_copy(self, n_bytes: int) -> None:
+        """Wait until flattening may write `n_bytes` to any disk, or raise `Busy`."""
+        if (short := self._services.space.pressure.short) and (
+            error := await self._wait(SpaceNeed(short, n_bytes))
+        ):
+            raise error
+
+    async def _wait(self, need: SpaceNeed) -> BlockStoreError | None:
+        send, receive = trio.open_memory_channel[BlockStoreError | None](1)
+        is_held = self._services.space.hold(
+            (self._context.record.volume, send), lambda _: need, send.send_nowait
+        )
+        return await receive.receive() if is_held else None
 
     def _disks_of(self, chunks: Collection[ChunkId]) -> list[DiskId]:
         placements = filter(None, map(self._context.state.chunks.find_placement, chunks))

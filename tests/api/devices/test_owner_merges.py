@@ -158,6 +158,7 @@ async def test_takeover_by_an_older_release_stops_merges(due, is_during):
         await take_over()
     await due.merge()
     assert await due.shape() == (True, 200)
+    assert is_during or "0.5.0" in str(due.spans._context.no_space())
     await due.store.block_device("vm", writable=True)
     await due.merge()
     assert await due.shape() == due.merged_shape

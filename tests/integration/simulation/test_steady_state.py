@@ -91,6 +91,23 @@ def test_snapshots_and_clones_keep_their_data_under_pressure():
     run_scaled("replicated(1)", 1, script)
 
 
+def test_garbage_does_not_keep_a_clone_from_being_flattened():
+    async def script(case):
+        work = SteadyWorkload(case, "replicated(1)", seed=2)
+        await work.create(32 * MiB)
+        await work.load(0, 0.05)
+        await work.buckets[0].snapshot("cloned")
+        work.buckets[2], work.starts[2] = await work.buckets[0].clone("cloned", "clone"), dict(work.starts[0])
+        await work.load(1, 0.8)
+        await work.delete_every(1, 3)
+        await work.buckets[2].flatten()
+        await trio.sleep(30)
+        assert not (await work.buckets[2].facts())["foreign_chunks"]
+        await work.verify()
+
+    run_scaled("replicated(1)", 1, script, FREE_BYTES_MIN=4 * MiB, OPENED_BYTES=3 * MiB)
+
+
 def test_power_failures_during_passes_lose_nothing():
     async def script(case):
         work, node = SteadyWorkload(case, "replicated(1)", seed=3), case.cluster.nodes[0]

@@ -86,7 +86,7 @@ def _advise_on_full_disk(usage: DiskUsage | None, capacity: int) -> str:
         return advice
     return (
         f"{advice} About {format_size(usage.reclaimable_bytes)} can be reclaimed. If that does not begin, "
-        f"free {format_size(reserve_bytes(capacity) + config.CHUNK_BYTES_MAX)} on the disk's file system."
+        f"free up to {format_size(reserve_bytes(capacity) + config.CHUNK_BYTES_MAX)} on its file system."
     )
 
 
