@@ -225,9 +225,22 @@ async def test_random_changes_with_a_cache_that_reads_rarely_refresh(vm, seed):
 async def test_no_merge_within_a_rollback(vm):
     await vm.device.snapshot("before")
     await vm.device.write(0, b"x" * 200 * BLOCK)
-    hook = intercept(vm.session, "request", before=vm.merge, when=lambda op, *_: isinstance(op, ChangeKeys))
-    await vm.device.rollback("before")
-    assert hook.was_called
+    listed, merged = trio.Event(), trio.Event()
+
+    async def start_rollback():
+        nursery.start_soon(vm.device.rollback, "before")
+        await listed.wait()
+
+    async def let_merge_commit():
+        listed.set()
+        await merged.wait()
+
+    intercept(vm.session, "request", before=let_merge_commit, when=lambda op, *_: isinstance(op, ChangeKeys))
+    async with trio.open_nursery() as nursery:
+        intercept(vm.packer, "read_values", after=start_rollback)
+        await vm.merge()
+        merged.set()
+    assert listed.is_set()
     await vm.check()
     await vm.write(0, 200 * BLOCK)
     await vm.merge()
