@@ -150,8 +150,8 @@ def test_punching_large_hole_writes_no_zeros(store: blockstore.Store, here: Path
     )
     spans = {span_of(entry.key) for entry in page.entries if not is_block(entry.key)}
     assert spans == {1, 5}, "fully punched spans must be removed"
-    n_with_bytes = sum(entry.size > 0 for entry in page.entries if is_block(entry.key))
-    assert n_with_bytes == 2, "no zeros are written"
+    sizes = [entry.size for entry in page.entries if entry.size]
+    assert sizes == [4096, 4096, 1 << 20, 4096], "no zeros are written, and the first span loses its base"
 
 
 @pytest.mark.parametrize("size", [0, 1_000, 200_000, (1 << 20) - 50, 1 << 20, 3_000_000])
