@@ -33,3 +33,5 @@ class ChunkWatermark:
     def advance(self, open_chunks: list[ChunkId]) -> None:
         """Record the open chunks. No grant may be in flight, because responses can overtake each other."""
         self._floor = min(open_chunks, default=self._next)
+        if not self._uploads:
+            self.oldest = self._floor

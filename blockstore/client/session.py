@@ -189,15 +189,17 @@ class VolumeSession(CombiningSession):
         while True:
             first = await source.read(TRANSFER_PIECE_BYTES)
             size = memoryview(first).nbytes
-            payload: Sequence[Buffer] = ()
+            if size <= inline_max:
+                crc = crc32c(first)
+                if await source.confirm(size, crc):
+                    op = Put(key, meta, size, crc, (), expected)
+                    return (await self.request(op, timeout, (first,) if size else ())).sequence, size, crc
+                await self._caller.sleep(backoff.next())
+                continue
             value = self.new_collector(timeout)
             try:
                 with self.upload():
-                    if size <= inline_max:
-                        crc = crc32c(first)
-                        payload = (first,) if size else ()
-                    else:
-                        size, crc = await self._write_pieces(key, first, source, value, timeout)
+                    size, crc = await self._write_pieces(key, first, source, value, timeout)
                     if not await source.confirm(size, crc):
                         await self._caller.sleep(backoff.next())
                         continue
@@ -208,7 +210,7 @@ class VolumeSession(CombiningSession):
                             crc,
                         )
                     op = Put(key, meta, size, crc, tuple(value.extents), expected)
-                    return (await self.request(op, timeout, payload)).sequence, size, crc
+                    return (await self.request(op, timeout)).sequence, size, crc
             except StaleEpoch as error:
                 rejections.add(value.extents, error)
                 if not await source.rewind():

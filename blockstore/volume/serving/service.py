@@ -669,7 +669,7 @@ class VolumeService:
             )
         wall = self._services.clock.wall()
         record, value = to_record(message, call.payload.view, wall, level, self._lock_clock.time)
-        if is_multipart_record(record) and self._services.control.views.common_level() < LEVEL_WITH_UPLOADS:
+        if self._services.control.views.common_level() < LEVEL_WITH_UPLOADS and is_multipart_record(record):
             raise InvalidRequest(
                 "Some nodes run an older release that does not support multipart uploads. Upgrade them first."
             )
