@@ -14,6 +14,8 @@ from blockstore.codec.messages import ABSENT, VolumeInfo
 from blockstore.models.tree import SPAN_BYTES, Inode, block_key, span_key
 from blockstore.models.tree_blocks import (
     BLOCKS_MAX,
+    CHANGE_BYTES_MAX,
+    CHANGE_KEYS_MAX,
     InodeLocation,
     SpanHead,
     SpanLayout,
@@ -77,10 +79,15 @@ async def plan_in_place(
 async def plan_merge(
     session: VolumeSession, location: InodeLocation, plans: list[SpanPlan], timeout: TimeLimit
 ) -> list[SpanPlan]:
-    """Return `plans`, or the plans for a smaller commit if rewriting one span frees enough space."""
+    """Rewrite the first span for which that frees enough space. Return the plans that then fit a commit."""
     for index, plan in enumerate(plans):
         if plan.blocks and (layout := await _fetch_smaller_layout(session, location, plan, timeout)):
-            return plans[:index] or [_with_layout(location.inode, plan, layout)]
+            merged = [*plans[:index], _with_layout(location.inode, plan, layout), *plans[index + 1 :]]
+            n_keys = sum(each.n_keys for each in merged) + len(layout.block_bytes)
+            n_bytes = sum(each.n_bytes for each in merged) + sum(layout.block_bytes.values())
+            return (
+                merged if n_keys <= CHANGE_KEYS_MAX and n_bytes <= CHANGE_BYTES_MAX else merged[: index or 1]
+            )
     return plans
 
 

@@ -8,7 +8,9 @@ import pytest
 
 import blockstore
 from blockstore import aio
+from blockstore.errors import NoSpace
 from blockstore.ids import KiB, MiB
+from blockstore.trees.content import in_place, writing
 from blockstore.trees.content.writing import FileWriteCache, write_runs
 from blockstore.volume.journal.owner_context import OwnerContext
 
@@ -85,6 +87,31 @@ def test_partial_discards_free_space(tree, size, shift):
     assert tree.path("/f").read_bytes() == content
     assert count_blocks(tree) <= 2 * 20
     assert not tree.check()[0]
+
+
+@pytest.mark.usefixtures("tight")
+def test_small_write_across_two_spans_stays_atomic_when_it_merges(tree, monkeypatch):
+    content, commit, commits = create(tree), writing.commit, []
+    with monkeypatch.context() as roomy:
+        roomy.setattr(in_place, "find_merged_layout", lambda *_: None)
+        overwrite(tree, content, (MiB, MiB + 50 * BLOCK), b"x" * 50 * BLOCK)
+    monkeypatch.setattr(writing, "commit", lambda *args: commits.append(args) or commit(*args))
+    overwrite(tree, content, [MiB - BLOCK], b"y" * 2 * BLOCK)
+    assert (len(commits), count_blocks(tree)) == (1, 2 * 256 + 1)
+    assert tree.path("/f").read_bytes() == content
+
+
+def test_discard_succeeds_without_space_for_a_split(tree, monkeypatch):
+    content, commit = create(tree), writing.commit
+
+    async def commit_on_full_store(session, change, timeout):
+        if any(change.values.values()):
+            raise NoSpace("the disk")
+        return await commit(session, change, timeout)
+
+    monkeypatch.setattr(writing, "commit", commit_on_full_store)
+    overwrite(tree, content, [MiB], bytes(200 * BLOCK))
+    assert tree.path("/f").read_bytes() == content
 
 
 async def test_rewrite_keeps_what_another_client_appends_between_its_lookups(tmp_path):
