@@ -440,3 +440,10 @@ Above it, the owner serves no writes until a checkpoint shrinks the record, so a
 
 assert RAFT_COMMAND_BYTES_MAX + 64 <= RAFT_APPEND_BYTES_MAX <= 64 * KiB - 1 * KiB
 assert RAFT_APPEND_BYTES_MAX < RAFT_BATCH_BYTES_MAX <= RAFT_SEGMENT_BYTES // 2
+
+CACHE_TRUST_SECONDS = 1.0
+"""How long after a report of changes a mount and its kernel may use what they have cached."""
+REPLY_DELAY_SECONDS_MAX = 1.0
+"""The assumed limit for the time in which a mount's reply takes effect in the kernel."""
+CACHE_LEASE_SECONDS = CACHE_TRUST_SECONDS + REPLY_DELAY_SECONDS_MAX
+"""How long a silent mount may resolve an old name. This is part of the wire protocol."""

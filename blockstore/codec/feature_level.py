@@ -30,7 +30,7 @@ LEVELS: Final = {
         "raised default policies; checks of archives; handovers; mirrored sites, settings, holds "
         "and undo logs; accepting the loss of a journal's tail; sync markers; object versions and locks."
     ),
-    7: "Floors of open journal chunks; reports of unreadable fragment files and of refused clients.",
+    7: "Floors of open journal chunks; reports of unreadable files and of refused clients; cache leases.",
 }
 
 LEVEL: Final = max(LEVELS)
@@ -41,6 +41,7 @@ LEVEL_WITH_ARCHIVE_CHECKS: Final = 6
 LEVEL_WITH_AUDIT: Final = 5
 LEVEL_WITH_AUTHORITIES: Final = 2
 LEVEL_WITH_BUCKET_SETTINGS: Final = 5
+LEVEL_WITH_CACHE_LEASES: Final = 7
 LEVEL_WITH_CLAIMS: Final = 5
 LEVEL_WITH_CLEAN_CLOSE: Final = 5
 LEVEL_WITH_DAMAGED_VOLUMES: Final = 5

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from blockstore.control.state.views import AddressOverride
-from blockstore.ids import NodeId
+from blockstore.ids import NodeId, VolumeId
 from blockstore.metrics import Metric
 from blockstore.runtime.buffers import BufferPool
 from blockstore.runtime.http.messages import HttpHandler
@@ -74,6 +74,10 @@ class NodeBackend(Protocol):
 
     def is_memory_short(self) -> bool:
         """Return True if the system is about to evict pages from the page cache."""
+        ...
+
+    def may_be_mounted(self, volume: VolumeId) -> bool:
+        """Return False if it is known that no process has mounted the tree."""
         ...
 
     def open_disk(self, directory: str) -> AbstractAsyncContextManager[DiskIo]: ...

@@ -6,6 +6,7 @@ import random
 from contextlib import AbstractAsyncContextManager
 
 from blockstore.daemon.setup.node_directory import CONTROL, NodeDirectory, NodeFile, address_of
+from blockstore.ids import VolumeId
 from blockstore.runtime.buffers import BufferPool
 from blockstore.runtime.disk.real_disk import inspect_real_disk, open_real_disk
 from blockstore.runtime.file_creation import create_directory
@@ -36,6 +37,9 @@ class BaseBackend:
 
     def is_memory_short(self) -> bool:
         return is_memory_short()
+
+    def may_be_mounted(self, volume: VolumeId) -> bool:
+        return True
 
     async def can_connect(self, address: Address, timeout_seconds: float) -> bool:
         """Return True if the address accepts a new TCP connection in time."""

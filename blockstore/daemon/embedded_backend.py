@@ -19,9 +19,10 @@ from blockstore.daemon.base_backend import BaseBackend
 from blockstore.daemon.disks.startup_sync import StartupSync
 from blockstore.daemon.setup.node_directory import CONTROL, READER, NodeDirectory, NodeFile
 from blockstore.errors import AddressInUse, PermissionDenied, StoreLocked
+from blockstore.ids import VolumeId
 from blockstore.metrics import Metric
 from blockstore.runtime.disk.copy_on_write import open_copy_on_write_disk
-from blockstore.runtime.disk.directory_lock import DirectoryLock
+from blockstore.runtime.disk.directory_lock import DirectoryLock, is_mount_announced
 from blockstore.runtime.disk.real_disk import open_real_disk
 from blockstore.runtime.http.messages import HttpHandler
 from blockstore.runtime.interfaces import (
@@ -85,6 +86,9 @@ class EmbeddedBackend(BaseBackend):
         """The application's caller for this node. It has the role `admin`, or `read` if read-only."""
         peer = Peer("local", "program", "read" if self.is_read_only else "admin")
         return TrioCaller(self._local_network.as_peer(peer, _PROGRAM), self.clock)
+
+    def may_be_mounted(self, volume: VolumeId) -> bool:
+        return is_mount_announced(self._directory.control, volume)
 
     def open_disk(self, directory: str) -> AbstractAsyncContextManager[DiskIo]:
         """Open a disk directory, with a copy-on-write layer if the store is read-only."""

@@ -318,6 +318,7 @@ class StorageNode:
             self.memory,
             FloorRecorder(self.control, backend.clock),
             SpaceCoordinator(node_file.node, backend.clock, network, nodes, self.control.full_disks),
+            backend.may_be_mounted,
             is_embedded=node_file.security == "embedded",
             is_read_only=backend.is_read_only,
         )

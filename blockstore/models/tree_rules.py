@@ -88,6 +88,10 @@ class TreeTransaction:
     bounds: list[tuple[bytes, int, int, int]] = field(default_factory=list[tuple[bytes, int, int, int]])
     orphans: list[Inode] = field(default_factory=list[Inode])
     """Files whose data is to be deleted afterwards."""
+    retires_names: bool = False
+    """Whether a directory or symbolic link loses a name, which mounts must stop resolving (invariant 23)."""
+    is_unconfirmed: bool = False
+    """Set by the commit if another mount may still resolve such a name."""
 
     def rely_on(self, spot: ResolvedPath) -> None:
         """Require that the entries along the path are unchanged."""
@@ -262,6 +266,7 @@ def _drop_link(
     change: TreeTransaction, resolved: ResolvedPath, inode: Inode, now: int, *, is_open: bool
 ) -> None:
     """Decrement the link count, and delete or orphan the inode if this was its last link."""
+    change.retires_names |= inode.is_link
     if resolved.inode_key != resolved.key and inode.links > 1:
         change.bounds.append((resolved.inode_key, LINKS, 2, 1 << 40))
         change.take(resolved.inode_key, resolved.inode_key, ((LINKS, ADD, -1), (CTIME, SET, now)))
@@ -293,6 +298,7 @@ def remove_directory(resolved: ResolvedPath, user: PosixUser, now: int) -> TreeT
 
 def _drop_directory(change: TreeTransaction, inode: Inode) -> None:
     """Add the deletion of a directory's inode, on condition that it is still empty."""
+    change.retires_names = True
     change.bounds += ((inode_key(inode.ino), SIZE, 0, 0), (inode_key(inode.ino), WRITES, 0, 0))
     change.drop(inode_key(inode.ino))
 
@@ -378,6 +384,7 @@ def _move(
     change: TreeTransaction, source: ResolvedPath, inode: Inode, target: ResolvedPath, now: int
 ) -> None:
     """Point the target entry at the source's inode."""
+    change.retires_names |= inode.is_directory or inode.is_link
     if source.inode_key == source.key:
         change.take(target.key, source.key, ((CTIME, SET, now),), target.entry)
         return

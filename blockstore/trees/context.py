@@ -26,7 +26,7 @@ from blockstore.trees.inode_numbers.allocation import claim_range
 from blockstore.trees.locks import check_locks
 from blockstore.trees.orphans import reclaim_expired_orphans, reclaim_removed_files
 from blockstore.trees.path_resolution import PathWalker, WalkResult
-from blockstore.trees.storage import commit
+from blockstore.trees.storage import commit, wait_for_mounts
 
 ChangeBuilder = Callable[[], Awaitable[TreeTransaction | None]]
 
@@ -42,6 +42,8 @@ class TreeContext:
     """The snapshot that is shown, or None for the live tree."""
     who: PosixUser = SUPERUSER
     """The user whose permissions are checked."""
+    waits_for_mounts: bool = True
+    """False within an operation of many changes, which calls `wait_for_mounts` once at its end."""
     at: int = field(init=False)
     """The sequence number of the snapshot, or 0 for the live tree."""
 
@@ -111,6 +113,8 @@ async def apply_change(tree: TreeContext, judge: ChangeBuilder, timeout: TimeLim
             await recall_leases(tree.session, tree.view.volume, change, timeout)
             await retry.pause()
             continue
+        if change.is_unconfirmed and tree.waits_for_mounts:
+            await wait_for_mounts(tree.session, sequence)
         await _delete_unlinked_data(tree, change, timeout)
         return sequence
 

@@ -11,6 +11,7 @@ import errno
 import os
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import Entry, ListKeys
@@ -18,7 +19,7 @@ from blockstore.models.tree import Inode, decode_inode, directory_prefix
 from blockstore.models.tree_rules import TreeTransaction, refuse
 from blockstore.trees.context import TreeContext, resolve_existing, walk_path
 from blockstore.trees.namespace import remove_directory, unlink
-from blockstore.trees.storage import try_commit
+from blockstore.trees.storage import try_commit, wait_for_mounts
 
 ENTRIES_PER_REQUEST = 500
 PASSES_MAX = 10
@@ -38,6 +39,11 @@ async def remove_path(tree: TreeContext, path: str, timeout: TimeLimit) -> None:
 
 async def remove_tree(tree: TreeContext, path: str, on_removed: OnRemoved, timeout: TimeLimit) -> None:
     """Remove a directory and its contents. The timeout applies to each request."""
+    await _remove_tree(replace(tree, waits_for_mounts=False), path, on_removed, timeout)
+    await wait_for_mounts(tree.session)
+
+
+async def _remove_tree(tree: TreeContext, path: str, on_removed: OnRemoved, timeout: TimeLimit) -> None:
     spot = (await walk_path(tree, path, timeout, follow=False)).spot
     if spot.inode is None:
         refuse(errno.ENOENT, path)
@@ -73,7 +79,7 @@ async def _empty(
             child_path = f"{path.rstrip('/')}/{name}"
             inode = decode_inode(entry.meta, child_path)
             if inode.is_directory:
-                await remove_tree(tree, child_path, on_removed, timeout)
+                await _remove_tree(tree, child_path, on_removed, timeout)
             elif (
                 tree.who.uid  # Permissions must be checked for each entry.
                 or inode.is_elsewhere

@@ -24,6 +24,7 @@ from blockstore.config import RESTORE_KEYS_MAX
 from blockstore.errors import in_use
 from blockstore.models.object_history import Restored
 from blockstore.models.tree import decode_inode, is_block
+from blockstore.trees.storage import wait_for_mounts
 
 PASSES_MAX = 20
 
@@ -42,6 +43,7 @@ async def roll_back(
     for _ in range(PASSES_MAX):
         if not await rollback.execute():
             await rollback.restore_omitted_parts()
+            await wait_for_mounts(session)
             return Restored(
                 snapshot.name, rollback.n_added, rollback.n_changed, rollback.n_removed, safety.name
             )

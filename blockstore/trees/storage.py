@@ -9,15 +9,24 @@ from __future__ import annotations
 
 import errno
 from collections.abc import AsyncGenerator, Awaitable, Iterable, Iterator, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 
 from blockstore.client.reads.batch_read import FetchedVersion
 from blockstore.client.session import RewriteBudget, VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.checksum import crc32c
-from blockstore.codec.messages import ChangeKeys, Extent, KeyMutation, ListKeys
-from blockstore.config import BATCH_BYTES_MAX, INLINE_BYTES_MAX
-from blockstore.errors import NotFound, PreconditionFailed, StaleEpoch
+from blockstore.codec.feature_level import LEVEL_WITH_CACHE_LEASES
+from blockstore.codec.messages import (
+    AwaitCaches,
+    ChangeKeys,
+    Extent,
+    KeyMutation,
+    ListKeys,
+    RetireNames,
+    UnconfirmedWrite,
+)
+from blockstore.config import BATCH_BYTES_MAX, CACHE_LEASE_SECONDS, INLINE_BYTES_MAX
+from blockstore.errors import BlockStoreError, NotFound, PreconditionFailed, StaleEpoch
 from blockstore.models.bucket import is_missing_object
 from blockstore.models.tree import FILE_BYTES_MAX, SPAN_BYTES, Inode, span_key, span_prefix
 from blockstore.models.tree_rules import TreeTransaction, refuse
@@ -37,6 +46,9 @@ async def commit(session: VolumeSession, change: TreeTransaction, timeout: TimeL
 
     Raises `PreconditionFailed` or `NotFound` if one of its conditions does not hold.
     """
+    kind = ChangeKeys
+    if change.retires_names and await session.cluster.supports_level(LEVEL_WITH_CACHE_LEASES, timeout):
+        kind = RetireNames
     refusals = RewriteBudget(session, timeout)
     free_bytes = BATCH_BYTES_MAX - BATCH_RESERVE_BYTES
     payload: list[bytes] = []
@@ -72,11 +84,35 @@ async def commit(session: VolumeSession, change: TreeTransaction, timeout: TimeL
                         mutation.numbers,
                     )
                 )
-            message = ChangeKeys(tuple(mutations), tuple(change.conditions.items()), tuple(change.bounds))
+            message = kind(tuple(mutations), tuple(change.conditions.items()), tuple(change.bounds))
             try:
-                return (await session.request(message, timeout, payload)).sequence
+                response = await session.request(message, timeout, payload)
             except StaleEpoch as error:
                 refusals.add(written, error)
+            else:
+                change.is_unconfirmed = type(response) is UnconfirmedWrite
+                return response.sequence
+
+
+async def wait_for_mounts(session: VolumeSession, sequence: int = 0) -> None:
+    """Wait until no other mount resolves a name that a committed change has retired (invariant 23).
+
+    `sequence` is that of an unconfirmed commit, or 0 for all changes so far. This never fails, because all
+    earlier leases end within `CACHE_LEASE_SECONDS`, even if the owner is unreachable.
+    """
+    caller = session.cluster.caller
+    until = caller.now() + CACHE_LEASE_SECONDS
+    with suppress(BlockStoreError):
+        if not (
+            sequence or await session.cluster.supports_level(LEVEL_WITH_CACHE_LEASES, CACHE_LEASE_SECONDS)
+        ):
+            return
+        while (seconds := until - caller.now()) > 0:
+            state = await session.request(AwaitCaches(sequence), seconds)
+            if state.is_confirmed:
+                return
+            sequence = state.sequence
+    await caller.sleep(max(0.0, until - caller.now()))
 
 
 async def _write_large(session: VolumeSession, values: Sequence[bytes], timeout: TimeLimit) -> list[Extent]:

@@ -4,7 +4,7 @@ Its arguments are:
 
 TREE DIRECTORY -o
 store=tcp://node-1:7440,credentials=FILE[,at=SNAPSHOT][,export=STATE_DIR][,alone][,allow_other]
-[,index=DIRECTORY][,stored-by-fsync][,ro]...
+[,index=DIRECTORY][,stored-by-fsync][,no_name_cache][,ro]...
 
 As mount(8) specifies, `-f` mounts nothing and `-s` ignores unknown options.
 """
@@ -25,6 +25,8 @@ _FLAGS = {
     "ro": "--read-only",
     "allow_other": "--allow-other",
     "alone": "--alone",
+    "no-name-cache": "--no-name-cache",
+    "no_name_cache": "--no-name-cache",
     "stored-by-fsync": "--stored-by-fsync",
     "stored_by_fsync": "--stored-by-fsync",
 }

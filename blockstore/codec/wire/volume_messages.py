@@ -149,6 +149,10 @@ class WriteResponse(WireStruct, frozen=True, tag=33):
     )
 
 
+class UnconfirmedWrite(WriteResponse, frozen=True, tag=274):
+    """The result of a `RetireNames` that another client's cache may not reflect yet."""
+
+
 class Put(VolumeRequest[WriteResponse], frozen=True, tag=31):
     """A request to set `key`. The value is the frame's payload, or is already durable in `extents`."""
 
@@ -521,6 +525,13 @@ class ChangeKeys(VolumeRequest[WriteResponse], frozen=True, tag=82):
     bounds: tuple[tuple[bytes, int, int, int], ...] = ()
 
 
+class RetireNames(ChangeKeys, frozen=True, tag=277):
+    """A change that takes a name from a directory or symbolic link. Needs level 7.
+
+    The response is an `UnconfirmedWrite` if the client must wait for other caches.
+    """
+
+
 class JoinKeys(VolumeRequest[WriteResponse], frozen=True, tag=100):
     """A request to concatenate up to 1,000 `sources` into `key` by reference, and delete `deletes`.
 
@@ -587,6 +598,23 @@ class Watch(VolumeRequest[WatchResponse], frozen=True, tag=83):
 
     since: int
     seconds: float = 0.0
+    confirmed: int | None = None
+    """Set by the holder of a cache lease: it resolves no name that a change up to this sequence retired."""
+
+
+CACHE_CLOSED = (1 << 63) - 1
+"""The value of `Watch.confirmed` that gives up the lease."""
+
+
+class CachesState(WireStruct, frozen=True, tag=276):
+    sequence: int
+    is_confirmed: bool
+
+
+class AwaitCaches(VolumeRequest[CachesState], frozen=True, tag=275):
+    """A long poll until all other caches reflect `sequence`, or the last change for 0. Needs level 7."""
+
+    sequence: int
 
 
 QUOTA_SETTING, EXPIRY_SETTING, VERSIONING_SETTING = "quota", "expiry", "versioning"
@@ -762,6 +790,8 @@ VolumeOp = (
     | HoldChanges
     | ChangeKeys
     | Watch
+    | AwaitCaches
+    | RetireNames
     | JoinKeys
     | SkipSequences
     | FetchSetting

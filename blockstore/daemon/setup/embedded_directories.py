@@ -11,6 +11,7 @@ import logging
 import os
 import re
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from pathlib import Path
 
@@ -29,11 +30,16 @@ from blockstore.daemon.setup.node_directory import (
 )
 from blockstore.errors import NotAStore
 from blockstore.ids import DiskId
+from blockstore.runtime.disk.directory_lock import announce_mount
 from blockstore.runtime.file_creation import create_directories
 
 log = logging.getLogger("blockstore.api")
 
 _ADDRESSES = re.compile(r"(([A-Za-z0-9.-]+|\[[0-9A-Fa-f:.]+\]):[0-9]{1,5}(,|$))+")
+
+
+def announce_embedded_mount(paths: Sequence[Path], volume: int) -> AbstractContextManager[None]:
+    return announce_mount(NodeDirectory(_order_directories(paths)[0]).control, volume)
 
 
 def find_directories(

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
-import re
-from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping
 from contextlib import suppress
 
 import trio
@@ -16,9 +14,9 @@ from blockstore.gateway.fuse.cache.tree_access import (
     TIMEOUT_SECONDS,
     UNREACHABLE_ERRORS,
     InodeHandle,
-    TreeAccess,
 )
 from blockstore.gateway.fuse.lost_writes import STORING_SECONDS
+from blockstore.gateway.fuse.name_expiry import NameExpiry, NotifyEntries
 from blockstore.gateway.fuse.state import MountState
 from blockstore.models.tree import inode_key
 from blockstore.trees.dir_leases import delete_recall, recall_prefix, recalled_directory, release_leases
@@ -30,12 +28,6 @@ WRITE_BACK_SECONDS = 5.0
 WATCH_SECONDS = 0.4
 ORPHAN_RENEWAL_SECONDS = 86_400.0
 ANY_SEQUENCE = 1 << 63
-
-
-NotifyEntries = Callable[[Sequence[tuple[int, bytes]]], Awaitable[None]]
-"""Notifies the kernel of entries, given by directory and name."""
-
-RETRY_SECONDS = 0.4
 
 
 SEARCHES_MAX = 5
@@ -173,64 +165,12 @@ class RenamedFiles:
         return await self._state.access.session.request(Watch(since), TIMEOUT_SECONDS)
 
 
-def can_expire_entries() -> bool:
-    """Return True if the kernel has `FUSE_EXPIRE_ONLY`. A server that takes over does not see INIT."""
-    return [int(number) for number in re.findall(r"\d+", os.uname().release)[:2]] >= [6, 2]
-
-
-class StaleEntries:
-    """Making the kernel look up directory entries again that other clients may have changed.
-
-    Since Linux 6.2, a notification can merely expire an entry. Older kernels remove it, which detaches the
-    mounts below it and makes `getcwd` fail inside it. They are therefore notified only of entries that have
-    changed.
-
-    A notification waits for the directory's lock. A request that holds this lock may be waiting for another
-    mount's lease, so notifications must not delay the task that receives recalls.
-    """
-
-    def __init__(self, access: TreeAccess) -> None:
-        self._access = access
-        self._queued: dict[bytes, int] = {}
-        self._has_queued = trio.Event()
-
-    def add(self, entries: Mapping[bytes, int]) -> None:
-        """Queue entry keys, each with the inode number that the kernel may have cached for it."""
-        for key, ino in entries.items():
-            self._queued[key] = ino if self._queued.get(key, ino) == ino else 0
-            self._has_queued.set()
-
-    async def run(self, notify: NotifyEntries) -> None:
-        """Notify the kernel of the queued entries, until cancelled."""
-        while True:
-            await self._has_queued.wait()
-            entries, self._queued, self._has_queued = self._queued, {}, trio.Event()
-            changed, unknown = (list(entries), {}) if can_expire_entries() else await self._compare(entries)
-            await notify([(int.from_bytes(key[1:9], "big"), key[9:]) for key in changed])
-            if unknown:
-                await trio.sleep(RETRY_SECONDS)
-                self.add(unknown)
-
-    async def _compare(self, entries: dict[bytes, int]) -> tuple[list[bytes], dict[bytes, int]]:
-        """Return the entries that have changed, and those that must be compared again."""
-        try:
-            current = await self._access.fetch(list(entries))
-        except BlockStoreError:
-            return [], entries
-        changed, unknown = list[bytes](), dict[bytes, int]()
-        for (key, ino), seen in zip(entries.items(), current, strict=True):
-            if seen is None or seen.inode.ino != ino:
-                changed.append(key)
-            elif self._access.find_cached_inode(key) != seen:  # only cached entries are watched
-                unknown[key] = ino
-        return changed, unknown
-
-
 class MountBackgroundTasks:
     def __init__(self, mounted: MountState) -> None:
         self._state = mounted
         self.lease_driver = DirectoryLeaseDriver(mounted)
-        self._stale_entries, self._renamed_files = StaleEntries(mounted.access), RenamedFiles(mounted)
+        self._name_expiry = NameExpiry(mounted.access, mounted.kernel_names)
+        self._renamed_files = RenamedFiles(mounted)
         mounted.access.locate = mounted.access.locate or self._renamed_files.locate
         self._changed: dict[FuseNode, int] = {}  # files that other clients modified, with the last sequence
         self._has_changed = trio.Event()
@@ -293,6 +233,8 @@ class MountBackgroundTasks:
 
     async def end(self) -> None:
         """Release directory leases and delete unlinked files. All files must be closed and flushed."""
+        if not (self._state.is_alone or self._state.access.at):
+            await self._name_expiry.close()
         await self.lease_driver.end()
         for file in self._state.files:
             if file.node.storage_key.startswith(b"g") and not file.node.is_unlinked_elsewhere:
@@ -305,20 +247,25 @@ class MountBackgroundTasks:
         `forget_names` invalidates directory entries that the kernel has cached.
         """
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._stale_entries.run, forget_names)
+            expiry = self._state.stale_entries if self._state.is_alone else self._name_expiry
+            nursery.start_soon(expiry.run, forget_names)
             await self._watch()
 
     async def _watch(self) -> None:
-        memory, since, of_files = self._state.access.inode_cache, 0, self._state.is_alone
+        memory, since, is_alone = self._state.access.inode_cache, 0, self._state.is_alone
         while not self._state.access.at:
-            requested_at = self._state.access.now()
+            current_at = self._state.access.now()
+            watch = Watch(since, WATCH_SECONDS) if is_alone else self._name_expiry.build_watch(WATCH_SECONDS)
             try:
-                changed = await self._state.tree.session.request(Watch(since, WATCH_SECONDS), TIMEOUT_SECONDS)
+                changed = await self._state.tree.session.request(watch, TIMEOUT_SECONDS)
             except BlockStoreError:
                 await trio.sleep(WATCH_SECONDS)
                 continue
+            now, keys = self._state.access.now(), changed.keys if changed.is_all else None
+            if changed == WatchResponse(since):  # the owner has held the request for its whole time
+                current_at = min(now, current_at + WATCH_SECONDS)
             since = changed.sequence
-            names = memory.find_stale_entries(changed.keys if changed.is_all else None, of_files=of_files)
+            names = memory.find_stale_entries(keys) if is_alone else {}
             if not changed.is_all:
                 memory.clear(changed.sequence)
             remote_changes = {key: last for key, last in changed.keys if not memory.is_own(last)}
@@ -330,8 +277,9 @@ class MountBackgroundTasks:
                 )
             for key, last in changed.keys:
                 memory.note(key, last)
-            memory.last_update_at = requested_at
-            self._stale_entries.add(names)
+            memory.last_update_at = current_at
+            self._state.stale_entries.add(names)
+            self._state.kernel_names.on_report(keys, since, now)
             await self._renamed_files.follow(changed, has_remote_changes=bool(remote_changes))
 
     def _note_changed(self, changed: Mapping[bytes, int], names: Container[bytes], *, is_all: bool) -> None:

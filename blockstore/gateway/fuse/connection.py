@@ -130,7 +130,7 @@ class FuseConnection:
         try:
             reply = self._operations.handle_now(request)
         except OSError as error:
-            self._send(protocol.encode_error(request.unique, error.errno or errno.EIO))
+            self._fail(request, error)
         except Exception:
             self._fail_unexpectedly(request)
         else:
@@ -161,7 +161,7 @@ class FuseConnection:
                 self._reply(request, reply)
         except OSError as error:
             if not call.is_over:
-                self._send(protocol.encode_error(request.unique, error.errno or errno.EIO))
+                self._fail(request, error)
         except Exception:
             self._fail_unexpectedly(request)
         finally:
@@ -174,6 +174,10 @@ class FuseConnection:
             return
         parts = reply if isinstance(reply, list) else [reply]
         self._send(protocol.encode_reply(request.unique, *parts))
+
+    def _fail(self, request: FuseRequest, error: OSError) -> None:
+        self._operations.failures.record(request, error)
+        self._send(protocol.encode_error(request.unique, error.errno or errno.EIO))
 
     def _fail_unexpectedly(self, request: FuseRequest) -> None:
         """Log an unexpected exception and fail only this request, with EIO."""

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from blockstore.errors import NoSpace
+from blockstore.errors import BlockStoreError, NoSpace
 from blockstore.gateway.fuse.cache.batch_conflicts import format_path
 from blockstore.gateway.fuse.cache.nodes import FuseNode
 
@@ -34,6 +34,12 @@ def find_errno(error: Exception) -> int:
     return errno.ENOSPC if is_full else errno.EIO
 
 
+def describe_cause(error: Exception) -> str:
+    if isinstance(error, OSError) and error.strerror and not isinstance(error, BlockStoreError):
+        return error.strerror
+    return f"{type(error).__name__}: {error}"
+
+
 def format_node_path(node: FuseNode) -> str:
     """Return a file's path in the tree, or its inode number if it has no single name."""
     if not node.storage_key.startswith(b"e"):
@@ -52,7 +58,7 @@ class LostWrites:
     def record(self, node: FuseNode, error: Exception, *, is_reported: bool) -> None:
         """Log a loss, and remember it unless the writer knows or another client has deleted the file."""
         path, code = format_node_path(node), find_errno(error)
-        log.error("write_lost path=%r error=%s", path, errno.errorcode[code])
+        log.error("write_lost path=%r error=%s cause=%r", path, errno.errorcode[code], describe_cause(error))
         is_deleted = isinstance(error, OSError) and error.errno == errno.ESTALE
         if not (is_reported or is_deleted or self.code):
             self.code, self.first_path = code, path

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from blockstore.errors import BlockStoreError, NoSpace, NotFound, PermissionDenied, ReadOnlyVolume
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.nodes import SNAPSHOTS
+from blockstore.gateway.fuse.failure_log import FailureLog, with_errno
 from blockstore.gateway.fuse.handlers.attributes import AttributeHandlers
 from blockstore.gateway.fuse.handlers.files import FileHandlers
 from blockstore.gateway.fuse.handlers.listing import ListingHandlers
@@ -31,6 +32,8 @@ from blockstore.models.tree import (
 from blockstore.models.tree_rules import refuse
 
 SPACE_SECONDS = 10.0
+SYNCHRONOUS_OPS = frozenset((FuseOp.LOOKUP, FuseOp.GETATTR, FuseOp.OPENDIR, FuseOp.RENAME, FuseOp.RENAME2))
+"""Common requests that are never sent in the background, so their thread has finished its last one."""
 
 
 class FuseDispatcher:
@@ -46,6 +49,7 @@ class FuseDispatcher:
         names = NamespaceHandlers(mounted)
         snapshots = self._snapshots = SnapshotDirectories(mounted)
         self.locks = locks or LockHandlers(mounted)
+        self.failures = FailureLog(mounted.nodes, mounted.access.now)
         self._wal_guard = WalGuard(mounted)
         self._files = FileHandlers(mounted, names, self.locks, self._fetch_space)
         self._attributes = AttributeHandlers(mounted)
@@ -74,6 +78,8 @@ class FuseDispatcher:
         """Return the reply if it needs no waiting, and otherwise None. Raise OSError to fail the request."""
         if (check := self._state.deletion_check) is not None and not check.admit_now(r):
             return None
+        if r.pid in self._state.kernel_names.replies and r.op in SYNCHRONOUS_OPS:
+            self._state.kernel_names.on_continued(r.pid)
         if r.op == FuseOp.OPEN:
             return None  # a release that is under way may make its database valid again
         if self._state.wal_indexes.invalid and (reply := self._wal_guard.intercept(r)) is not None:
@@ -108,7 +114,8 @@ class FuseDispatcher:
             if entry is not None:
                 if not parent.access.at:
                     self._state.cached_lookups.note(r.pid, parent.ino, name, entry.inode)
-                return self._state.entry(parent.access, entry, parent.via)
+                seconds = self._state.grant_name(parent, name, entry.inode, r.pid)
+                return self._state.entry(parent.access, entry, parent.via, seconds)
             is_plain = name != SNAPSHOTS and len(name) <= NAME_BYTES_MAX
             if is_plain and parent.access.leases.is_absent(parent.ino, name):
                 refuse(errno.ENOENT)
@@ -130,19 +137,18 @@ class FuseDispatcher:
             await check.admit(r)
         try:
             return await self._wal_guard.respond(self._handlers[r.op], r)
-        except NoSpace:
-            code = errno.ENOSPC
+        except NoSpace as error:
             self._state.access.quota.expire()
-        except ReadOnlyVolume:
-            code = errno.EROFS
+            raise with_errno(errno.ENOSPC, error) from error
+        except ReadOnlyVolume as error:
             self._state.note_demotion()
-        except PermissionDenied:
-            code = errno.EACCES
-        except NotFound:
-            code = errno.ESTALE  # the tree or the snapshot was deleted
-        except BlockStoreError:
-            code = errno.EIO
-        return refuse(code)
+            raise with_errno(errno.EROFS, error) from error
+        except PermissionDenied as error:
+            raise with_errno(errno.EACCES, error) from error
+        except NotFound as error:  # the tree or the snapshot was deleted
+            raise with_errno(errno.ESTALE, error) from error
+        except BlockStoreError as error:
+            raise with_errno(errno.EIO, error) from error
 
     async def undo(self, r: FuseRequest, reply: Reply) -> None:
         """Release the lock, handle and lookup count of a request whose caller was killed.

@@ -217,13 +217,17 @@ def encode_attributes(inode: Inode, number: int) -> bytes:
     )  # fmt: skip
 
 
-def encode_entry(inode: Inode, node: int, seconds: int, name_seconds: int = 0, nanoseconds: int = 0) -> bytes:
+def encode_entry(
+    inode: Inode, node: int, seconds: int, name_seconds: float = 0, nanoseconds: int = 0
+) -> bytes:
     """Encode a lookup reply.
 
     The kernel may cache the entry and the attributes for `seconds`. `name_seconds` is a minimum for
     the entry alone, and `nanoseconds` is added for the attributes.
     """
-    fixed = ENTRY_OUT.pack(node, 0, max(seconds, name_seconds), seconds, 0, nanoseconds)
+    fixed = ENTRY_OUT.pack(
+        node, 0, max(seconds, int(name_seconds)), seconds, int(name_seconds % 1 * 1e9), nanoseconds
+    )
     return fixed + encode_attributes(inode, node)
 
 

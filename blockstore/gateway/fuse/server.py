@@ -39,7 +39,7 @@ def changes_lost(message: str) -> Unavailable:
     error = Unavailable(message)
     error.next_step = (
         "Mount the tree again, and check what was changed since the last successful fsync. "
-        "A mount that runs in the foreground logs the paths."
+        "The mount's log has the paths."
     )
     return error
 
@@ -132,6 +132,7 @@ async def serve(
     is_alone: bool = False,
     allow_other: bool = False,
     stored_by_fsync: bool = False,
+    caches_names: bool = True,
     index_directory: Path | None = None,
     on_ready: Callable[[], None] = lambda: None,
     on_busy: Callable[[], None] = lambda: None,
@@ -153,6 +154,7 @@ async def serve(
     tree = snapshot.tree if snapshot else tree
     mounted = MountState(tree, is_alone=is_alone, is_fixed=is_fixed, stored_by_fsync=stored_by_fsync)
     mounted.has_local_locks |= is_mirror
+    mounted.caches_names = caches_names
     mounted.permissions = MountPermissions(
         allow_other, await fetch_acl_enforcement(tree.session, OPERATION_SECONDS)
     )

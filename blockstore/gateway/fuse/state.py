@@ -16,19 +16,23 @@ import trio
 from blockstore.errors import BlockStoreError
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.cached_lookups import CachedLookups
+from blockstore.gateway.fuse.cache.kernel_names import KernelNames
 from blockstore.gateway.fuse.cache.nodes import FuseNode, FuseNodeTable, SnapshotRoot, content_stamp
 from blockstore.gateway.fuse.cache.open_file import OpenFile
+from blockstore.gateway.fuse.cache.pending_changes import FIRST_PROVISIONAL
 from blockstore.gateway.fuse.cache.read_ahead import FileReadAhead, SequentialReadDetector
 from blockstore.gateway.fuse.cache.small_files import SmallFileReadAhead
 from blockstore.gateway.fuse.cache.tree_access import UNREACHABLE_ERRORS, ResolvedEntry, TreeAccess
 from blockstore.gateway.fuse.incomplete_files import UNKNOWN_END, IncompleteFiles, LossMark
 from blockstore.gateway.fuse.lost_writes import LostWrites, find_errno
+from blockstore.gateway.fuse.name_expiry import StaleEntries
 from blockstore.gateway.fuse.permissions import MountPermissions
 from blockstore.gateway.fuse.protocol import FuseRequest
 from blockstore.gateway.fuse.snapshot.deletion_check import DeletionCheck
 from blockstore.gateway.fuse.wal_indexes import WalIndexes
 from blockstore.models.tree import (
     Inode,
+    entry_key,
 )
 from blockstore.models.tree_rules import TreeTransaction, refuse
 from blockstore.trees.context import TreeContext
@@ -40,7 +44,7 @@ HandlerTable = dict[int, Callable[[FuseRequest], Awaitable[Reply]]]
 
 log = logging.getLogger("blockstore.fuse")
 
-DIRECTORY_SECONDS = 10
+EXPORTED_ALONE_SECONDS = 10
 ATTRIBUTE_CACHE_NANOSECONDS = 1_000_000
 """How long the kernel may cache attributes; it rounds this up to a tick of a few milliseconds.
 
@@ -125,6 +129,10 @@ class MountState:
         self.access.on_demotion = self.note_demotion
         self.access.batches.on_stored = self._resolve_versions
         self.nodes = _create_node_table(self.access, export)
+        self.caches_names = True
+        """False with `--no-name-cache`."""
+        self.kernel_names = KernelNames(self.access.inode_cache.is_own)
+        self.stale_entries = StaleEntries(self.access)
         self.page_drops = PageDrops()
         self.files: set[OpenFile[FuseNode]] = set()  # open or not yet flushed
         self.lost_writes = LostWrites()
@@ -163,15 +171,23 @@ class MountState:
         if not self.is_alone:
             return 0
         # A successor cannot invalidate what it does not know to be cached.
-        return FOREVER_SECONDS if self.export is None else DIRECTORY_SECONDS
+        return FOREVER_SECONDS if self.export is None else EXPORTED_ALONE_SECONDS
 
-    def entry_cache_seconds(self, inode: Inode) -> int:
-        """Return how long the kernel may cache the directory entry of this inode.
+    def grant_name(self, parent: FuseNode, name: bytes, inode: Inode, thread: int | None = None) -> float:
+        """Return how long the kernel may cache a name beyond `seconds`. The reply must follow without a wait.
 
-        Entries of directories are invalidated a few milliseconds after they change. Entries of files are not
-        cached, because open() must find the current file.
+        Names of files are not cached, because open() must find the current file. A lookup passes its caller.
         """
-        return DIRECTORY_SECONDS if inode.is_directory else 0
+        if not inode.is_directory or self.seconds(parent.access) or not self.caches_names:
+            return 0
+        key, access = entry_key(parent.ino, name), self.access
+        entry = access.find_cached_inode(key)  # a response that a report has overtaken is not cached
+        if entry is None or entry.inode.ino != inode.ino or access.is_in_doubt(key):
+            return 0
+        version = entry.sequence if entry.sequence < FIRST_PROVISIONAL else 0
+        return self.kernel_names.grant(
+            key, inode.ino, version, thread, access.now(), access.inode_cache.trusted_until
+        )
 
     def find_cached_inode(self, node: FuseNode) -> Inode | None:
         """Return a node's inode from memory, or None on a cache miss."""
@@ -191,15 +207,19 @@ class MountState:
         seconds, nanoseconds = self.seconds(node.access), 0 if node.file else ATTRIBUTE_CACHE_NANOSECONDS
         return p.ATTRIBUTES_OUT.pack(seconds, nanoseconds, 0) + p.encode_attributes(inode, node.id)
 
-    def entry(self, access: TreeAccess, resolved: ResolvedEntry, via: SnapshotRoot | None = None) -> bytes:
+    def entry(
+        self,
+        access: TreeAccess,
+        resolved: ResolvedEntry,
+        via: SnapshotRoot | None = None,
+        name_seconds: float = 0,
+    ) -> bytes:
         """Count a kernel lookup of a directory entry and encode the reply."""
         node = self.nodes.note(access, resolved.inode, resolved.storage_key, via)
         inode, nanoseconds = resolved.inode, ATTRIBUTE_CACHE_NANOSECONDS
         if node.file is not None:
             inode, nanoseconds = node.file.inode, 0
-        return p.encode_entry(
-            inode, node.id, self.seconds(access), self.entry_cache_seconds(inode), nanoseconds
-        )
+        return p.encode_entry(inode, node.id, self.seconds(access), name_seconds, nanoseconds)
 
     async def resolve(self, number: int) -> FuseNode:
         """Return the node with an ID that a predecessor or a file handle may have kept, or raise ESTALE."""

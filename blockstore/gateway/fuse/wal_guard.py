@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import errno
 import logging
-import os
 from collections.abc import Awaitable, Callable
 
 import trio
@@ -18,10 +17,10 @@ from blockstore.gateway.fuse.cache.batch_conflicts import format_path
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.state import FuseFileHandle, MountState, Reply
 from blockstore.gateway.fuse.wal_indexes import INDEX_SUFFIX, LOG_SUFFIX, build_invalid_index, is_index_key
-from blockstore.models.tree_rules import refuse
 
 log = logging.getLogger("blockstore.fuse")
 
+INVALID_DATABASE = "The database has lost writes. Close all its connections."
 READING_OPS = (FuseOp.READ, FuseOp.GETATTR)
 """These fail with ESTALE. SQLite reports EIO from a read as corruption, which may trigger a restore."""
 _CONTENT_OPS = frozenset({FuseOp.OPEN, FuseOp.READ, FuseOp.WRITE, FuseOp.FSYNC, FuseOp.FALLOCATE})
@@ -62,9 +61,9 @@ class WalGuard:
                     return None  # the index will be rebuilt, and no caller would get the error
                 if write_flags & p.WRITE_CACHE and node.file is not None:
                     self._state.note_lost_pages(
-                        node.file, start, n_bytes, OSError(errno.EIO, os.strerror(errno.EIO))
+                        node.file, start, n_bytes, OSError(errno.EIO, INVALID_DATABASE)
                     )
-            refuse(errno.ESTALE if r.op in READING_OPS else errno.EIO)
+            raise OSError(errno.ESTALE if r.op in READING_OPS else errno.EIO, INVALID_DATABASE)
         return None
 
     async def respond(self, handler: Callable[[FuseRequest], Awaitable[Reply]], r: FuseRequest) -> Reply:

@@ -4,7 +4,8 @@ It uses `flock(2)` on the file `lock`. The lock belongs to the open file, so it 
 process exits, and one process cannot take the write lock twice. A stopped process keeps its lock.
 
 A holder shows that it is still starting with an open file description lock (fcntl(2)) on one byte of the same
-file. Other processes can test that lock without taking it, also from another container.
+file. Other processes can test that lock without taking it, also from another container. A mount announces
+itself in the same way, on the byte that belongs to its tree.
 """
 
 from __future__ import annotations
@@ -12,8 +13,8 @@ from __future__ import annotations
 import fcntl
 import os
 import struct
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -26,6 +27,7 @@ from blockstore.runtime.machine.fork_safety import cancel_close_on_fork, close_o
 LOCK_NAME = "lock"
 
 _STARTING_OFFSET = 4096
+_MOUNTS_OFFSET = 8192
 _RANGE_LOCK = struct.Struct("hhqqi0q")  # struct flock
 
 
@@ -83,7 +85,9 @@ class DirectoryLock:
 
     def set_starting(self, is_starting: bool) -> None:
         """Show or stop showing other processes that the holder will soon serve them."""
-        _request_starting_lock(self._fd, "F_OFD_SETLK", fcntl.F_WRLCK if is_starting else fcntl.F_UNLCK)
+        _request_byte_lock(
+            self._fd, _STARTING_OFFSET, "F_OFD_SETLK", fcntl.F_WRLCK if is_starting else fcntl.F_UNLCK
+        )
 
     def release(self) -> None:
         """Release the lock. Repeated calls do nothing."""
@@ -115,20 +119,39 @@ def find_holder(directory: Path) -> int:
 
 def is_holder_starting(directory: Path) -> bool:
     """Return True if a live process holds the lock and has announced that it is starting."""
+    return _is_byte_locked(directory, _STARTING_OFFSET)
+
+
+@contextmanager
+def announce_mount(directory: Path, volume: int) -> Generator[None]:
+    """Show later holders of the lock that this process caches the names of a tree."""
+    fd = _open(directory, os.O_RDONLY)
+    try:
+        _request_byte_lock(fd, _MOUNTS_OFFSET + volume, "F_OFD_SETLK", fcntl.F_RDLCK)
+        yield
+    finally:
+        os.close(fd)
+
+
+def is_mount_announced(directory: Path, volume: int) -> bool:
+    return _is_byte_locked(directory, _MOUNTS_OFFSET + volume)
+
+
+def _is_byte_locked(directory: Path, offset: int) -> bool:
     try:
         fd = _open(directory, os.O_RDONLY)
     except BlockStoreError:
         return False
     try:
-        return _request_starting_lock(fd, "F_OFD_GETLK", fcntl.F_RDLCK) != fcntl.F_UNLCK
+        return _request_byte_lock(fd, offset, "F_OFD_GETLK", fcntl.F_WRLCK) != fcntl.F_UNLCK
     finally:
         os.close(fd)
 
 
-def _request_starting_lock(fd: int, command: str, kind: int) -> int:
+def _request_byte_lock(fd: int, offset: int, command: str, kind: int) -> int:
     """Run an fcntl command and return the resulting lock type, or F_UNLCK if the system lacks such locks."""
     if hasattr(fcntl, command):
-        request = _RANGE_LOCK.pack(kind, os.SEEK_SET, _STARTING_OFFSET, 1, 0)
+        request = _RANGE_LOCK.pack(kind, os.SEEK_SET, offset, 1, 0)
         with suppress(OSError):
             return int(_RANGE_LOCK.unpack(fcntl.fcntl(fd, getattr(fcntl, command), request))[0])
     return fcntl.F_UNLCK

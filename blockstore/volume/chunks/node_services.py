@@ -13,7 +13,7 @@ from blockstore.control.capacities import count_sharing
 from blockstore.control.health.impairments import evicted_disks
 from blockstore.control.service import ControlPlane
 from blockstore.errors import BlockStoreError
-from blockstore.ids import ChunkId, DiskId, NodeId
+from blockstore.ids import ChunkId, DiskId, NodeId, VolumeId
 from blockstore.runtime.interfaces import Caller, Clock, Network
 from blockstore.volume.chunks.flatten_admission import DiskHeadroom, FlattenQueue
 from blockstore.volume.chunks.floors_driver import FloorRecorder
@@ -66,6 +66,7 @@ class OwnerServices:
     """The memory budget that all volumes of the node share."""
     floors: FloorRecorder
     space: SpaceCoordinator
+    may_be_mounted: Callable[[VolumeId], bool]
     flatten_queue: FlattenQueue = field(default_factory=FlattenQueue)
     """The queue of this node's clones that wait to be flattened."""
     is_embedded: bool = False

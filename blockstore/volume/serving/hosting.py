@@ -14,6 +14,9 @@ import msgspec
 from blockstore.codec.files.control_record import VolumeRecord
 from blockstore.ids import NodeId, VolumeId
 
+FIRST_OWNER_EPOCH = 2
+"""A volume is created in epoch 1, and each owner claims a new one."""
+
 
 class HostedVolumes:
     """The set of running owners. An owner stops when its volume has an epoch that `owned` does not list."""

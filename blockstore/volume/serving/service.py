@@ -33,6 +33,7 @@ from blockstore.codec.messages import (
     QUOTA_SETTING,
     VERSIONING_SETTING,
     AcceptLoss,
+    AwaitCaches,
     ChangeKeys,
     ChangeRole,
     ChangeSetting,
@@ -52,6 +53,7 @@ from blockstore.codec.messages import (
     Lookup,
     LookupMany,
     Ok,
+    RetireNames,
     SettingValue,
     SnapshotClone,
     SnapshotCreate,
@@ -113,8 +115,10 @@ from blockstore.volume.serving.activity import Phase, VolumeActivity
 from blockstore.volume.serving.audit import AUDITABLE_OPS, with_stamp
 from blockstore.volume.serving.audit_driver import VolumeAuditor
 from blockstore.volume.serving.authorization import VolumeAuthorizer
+from blockstore.volume.serving.cache_leases import CacheLeases
 from blockstore.volume.serving.guard_keeper import GuardKeeper
 from blockstore.volume.serving.history import key_history, list_changes
+from blockstore.volume.serving.hosting import FIRST_OWNER_EPOCH
 from blockstore.volume.serving.listing import list_keys, read_versions
 from blockstore.volume.serving.lock_clock import LockClock, may_end_retention
 from blockstore.volume.serving.lookups import LookupHandler
@@ -156,6 +160,7 @@ ReadOp = (
     | ListChanges
     | KeyHistory
     | Watch
+    | AwaitCaches
     | ExplainChunks
     | VolumeInfo
     | FetchSetting
@@ -213,7 +218,11 @@ class VolumeService:
         self._change_waits = trio.Event()
         self._pause = trio.CancelScope()
         self._blocks = RunBlockFetcher(world)
-        self._watches = WatchDriver(world.clock, lease.check)
+        is_inherited_tree = record.kind == "tree" and record.epoch > FIRST_OWNER_EPOCH
+        caches = CacheLeases(
+            world.clock.now(), may_have_inherited=is_inherited_tree and world.may_be_mounted(record.volume)
+        )
+        self._watches = WatchDriver(world.clock, lease.check, caches)
         self.state = taken.state
         had_any = self._is_remnant and taken.state.forget()
         self.state.map.cache.read_local = self._blocks.read_now
@@ -520,6 +529,8 @@ class VolumeService:
             self.core.watermarks[message.request.session] = message.oldest_chunk
         if isinstance(op, ChangeSetting) and op.name == VERSIONING_SETTING:
             self._change_versioning(call, message, op)
+        elif type(op) is RetireNames:
+            self._write(call, message, partial(self._watches.send_result, call, message.request.session))
         elif isinstance(op, Write):
             self._write(call, message, partial(send_result, call))
         elif isinstance(op, Grant):
@@ -626,6 +637,8 @@ class VolumeService:
                 call.respond(key_history(op, self.state))
             case Watch():
                 self._watches.take(call, op, self.core)
+            case AwaitCaches():
+                self._watches.await_caches(call, op, self.state)
             case ExplainChunks():
                 call.respond(self.repair.explain(op.chunks))
             case FetchSetting():

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import subprocess
 import sys
-from contextlib import AsyncExitStack
+from contextlib import AbstractContextManager, AsyncExitStack, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ import trio
 import blockstore
 from blockstore import aio
 from blockstore.api.internal import context_of
+from blockstore.client.location import EmbeddedLocation
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import InvalidRequest, NotAStore, NotFound, Unavailable, in_use
 from blockstore.formatting import escape_name
@@ -25,6 +27,7 @@ from blockstore.gateway.fuse.mount_options import FLAGS, READ_ONLY, REMOUNT, par
 from blockstore.gateway.fuse.mount_sync import sync_mount
 from blockstore.gateway.fuse.mounting import is_tree_mounted, remount, unmount
 from blockstore.gateway.fuse.server import changes_lost, serve
+from blockstore.gateway.fuse.system_log import SystemLogHandler
 from blockstore_cli.files.transfers import open_async_store
 from blockstore_cli.output import print_line, print_notice, print_result
 from blockstore_cli.settings import CliSettings, LocalCommand, StoreCommand, example, settings
@@ -53,6 +56,7 @@ class MountOptions:
     flags: int
     by_name: bool
     index: Path | None
+    no_name_cache: bool
 
 
 @click.command(
@@ -77,6 +81,11 @@ class MountOptions:
     "--stored-by-fsync",
     is_flag=True,
     help="Store small changes in batches, which is faster. A closed file is durable only after fsync.",
+)
+@click.option(
+    "--no-name-cache",
+    is_flag=True,
+    help="Let the kernel cache no directory names. This is slower, but safe if the machine is suspended.",
 )
 @click.option("--allow-other", is_flag=True, help="Allow access by other users, subject to file permissions.")
 @click.option(
@@ -112,6 +121,7 @@ def mount(
     index: Path | None,
     alone: bool,
     stored_by_fsync: bool,
+    no_name_cache: bool,
     allow_other: bool,
     export: Path | None,
     options: str,
@@ -132,6 +142,8 @@ def mount(
     flags = parse_flags(options.split(",") if options else ()) | READ_ONLY * settings().read_only
     if stored_by_fsync and flags & (FLAGS["sync"] | FLAGS["dirsync"]):
         raise InvalidRequest("--stored-by-fsync contradicts the options sync and dirsync. Omit one of them.")
+    if no_name_cache and alone:
+        raise InvalidRequest("--no-name-cache contradicts --alone, which caches all names. Omit one of them.")
     if flags & REMOUNT:
         remount(directory, flags)
         print_result(
@@ -148,7 +160,17 @@ def mount(
         return
     blockstore.keep_freed_memory()
     mount_options = MountOptions(
-        name, directory, at, alone, stored_by_fsync, allow_other, detached, flags, by_name, index
+        name,
+        directory,
+        at,
+        alone,
+        stored_by_fsync,
+        allow_other,
+        detached,
+        flags,
+        by_name,
+        index,
+        no_name_cache,
     )
     if export is None:
         trio.run(_mount, settings(), mount_options)
@@ -188,11 +210,23 @@ async def _mount(config: CliSettings, options: MountOptions) -> None:
 
     async with open_async_store(config) as store:
         tree = await _open_tree(store, config, options)
-        await serve(
-            store, context_of(tree), options.directory, flags=options.flags,
-            is_alone=options.alone, allow_other=options.allow_other, stored_by_fsync=options.stored_by_fsync,
-            index_directory=options.index, on_ready=on_ready, on_busy=_report_busy,
-        )  # fmt: skip
+        with _announce_to_store(config, tree):
+            await serve(
+                store, context_of(tree), options.directory, flags=options.flags, is_alone=options.alone,
+                allow_other=options.allow_other, stored_by_fsync=options.stored_by_fsync,
+                caches_names=not options.no_name_cache, index_directory=options.index, on_ready=on_ready,
+                on_busy=_report_busy,
+            )  # fmt: skip
+
+
+def _announce_to_store(config: CliSettings, tree: aio.FileTree) -> AbstractContextManager[None]:
+    """Make the next process that serves an embedded store wait for this mount's cache lease."""
+    location = config.location()
+    if not isinstance(location, EmbeddedLocation) or tree.record is not None:
+        return nullcontext()
+    from blockstore.daemon.setup.embedded_directories import announce_embedded_mount
+
+    return announce_embedded_mount(location.paths, context_of(tree).view.volume)
 
 
 def _keep_mount(config: CliSettings, options: MountOptions, state_dir: Path) -> int:
@@ -215,6 +249,7 @@ def _keep_mount(config: CliSettings, options: MountOptions, state_dir: Path) -> 
         "--json": config.json, "--read-only": config.read_only, "--options=ro": options.flags & READ_ONLY,
         "--alone": options.alone, "--stored-by-fsync": options.stored_by_fsync,
         "--allow-other": options.allow_other, "--detached": options.detached,
+        "--no-name-cache": options.no_name_cache,
     }  # fmt: skip
     arguments = [
         *(f"--{name}={value}" for name, value in values.items() if value),
@@ -261,10 +296,12 @@ async def _serve_descriptor(
             raise
         try:
             tree = await _open_tree(store, config, options)
+            stack.enter_context(_announce_to_store(config, tree))
             await serve_descriptor(
                 store, context_of(tree), file, state_dir, is_alone=options.alone,
                 is_read_only=bool(options.flags & READ_ONLY), stored_by_fsync=options.stored_by_fsync,
                 allow_other=options.allow_other, index_directory=options.index, on_ready=on_ready,
+                caches_names=not options.no_name_cache,
             )  # fmt: skip
         except NotFound:
             check_same_store(store, file, state_dir)
@@ -291,6 +328,8 @@ def _detach() -> None:
 
 
 def _discard_output() -> None:
+    """Close standard output and standard error, and log to the system log instead."""
+    logging.getLogger("blockstore").addHandler(SystemLogHandler("blockstore-mount"))
     devnull = os.open(os.devnull, os.O_WRONLY)
     os.dup2(devnull, 1)
     os.dup2(devnull, 2)

@@ -9,7 +9,8 @@ import os
 
 from blockstore.client.session import VolumeSession
 from blockstore.codec.messages import WatchResponse
-from blockstore.gateway.fuse import background, protocol, state
+from blockstore.gateway.fuse import name_expiry, protocol
+from blockstore.gateway.fuse.cache import inodes
 from blockstore_cli import main
 
 request = VolumeSession.request
@@ -23,7 +24,9 @@ async def miss_changes(*arguments, **options):
 
 
 if __name__ == "__main__":
-    VolumeSession.request, state.DIRECTORY_SECONDS = miss_changes, state.FOREVER_SECONDS
+    VolumeSession.request = miss_changes
     if os.environ.get("OLD_KERNEL"):
-        protocol.EXPIRE_ONLY, background.can_expire_entries = 0, lambda: False
+        protocol.EXPIRE_ONLY, name_expiry.can_expire_entries = 0, lambda: False
+    else:
+        inodes.TRUST_SECONDS = 1e6  # only a notification can end a name
     main.main()

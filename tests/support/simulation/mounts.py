@@ -28,6 +28,7 @@ from blockstore.codec.messages import Extent
 from blockstore.errors import NoSpace
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.background import MountBackgroundTasks
+from blockstore.gateway.fuse.name_expiry import NotifyEntries
 from blockstore.gateway.fuse.operations import FuseDispatcher
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.state import MountState
@@ -48,8 +49,8 @@ class SimKernel:
         self._operations, self.session = operations, session
         self._busy: defaultdict[int, trio.Lock] = defaultdict(trio.Lock)
 
-    async def request(self, op: int, node: int, *parts: bytes) -> bytes:
-        request = FuseRequest(op, 1, node, 0, 0, 0, memoryview(b"".join(parts)))
+    async def request(self, op: int, node: int, *parts: bytes, thread: int = 0) -> bytes:
+        request = FuseRequest(op, 1, node, 0, 0, thread, memoryview(b"".join(parts)))
         reply = self._operations.handle_now(request)
         reply = await self._operations.respond(request) if reply is None else reply
         return b"".join(reply) if isinstance(reply, list) else reply
@@ -146,14 +147,18 @@ class NameHolders:
 
 @asynccontextmanager
 async def mounted_tree(
-    store: aio.Store, *, is_alone: bool = False, stored_by_fsync: bool = False
+    store: aio.Store,
+    *,
+    is_alone: bool = False,
+    stored_by_fsync: bool = False,
+    notify: NotifyEntries | None = None,
 ) -> AsyncGenerator[SimKernel]:
     tree = await store.file_tree("t", timeout=60.0)
     mounted = MountState(context_of(tree), is_alone=is_alone, stored_by_fsync=stored_by_fsync)
     background, operations = MountBackgroundTasks(mounted), FuseDispatcher(mounted, _fetch_space)
     await operations.locks.mount_lock.enter()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(background.follow, _forget)
+        nursery.start_soon(background.follow, notify or _forget)
         nursery.start_soon(background.refresh)
         nursery.start_soon(background.flush_old)
         nursery.start_soon(background.lease_driver.run)

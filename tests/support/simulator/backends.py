@@ -51,6 +51,9 @@ class SimBackend:
         self._me = Peer("node", str(facts.node), "node")
         self._network: MemoryNetwork | None = None
 
+    def may_be_mounted(self, volume: int) -> bool:
+        return True
+
     def is_memory_short(self) -> bool:
         return True
 

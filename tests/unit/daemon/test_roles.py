@@ -32,13 +32,13 @@ EVERYBODY = """
     LocateFragment Lookup LookupMany ListKeys ListChanges KeyHistory SnapshotList VolumeInfo ExplainChunks
     FetchExpiry FetchMirrors FetchRole FetchSite FetchMirrorSettings
     FetchUsage CheckQuota FetchSetting FetchMarks
-    Watch FetchBucketSettings ListArchives ListVersions FindVersions
+    Watch AwaitCaches FetchBucketSettings ListArchives ListVersions FindVersions
 """
 CLIENTS = "FetchAccessKey FetchAdmission FetchAuditTrail FetchDeleteLogging"
 EDITORS = "CreateVolume FlattenVolume SetBucketSetting"
 EDITORS_AND_NODES = """
     Put Delete WriteMany Restore Grant SnapshotCreate SnapshotClone AppendFragment HoldChanges ChangeKeys
-    JoinKeys SkipSequences ChangeSetting ChangeVersions
+    RetireNames JoinKeys SkipSequences ChangeSetting ChangeVersions
 """
 WRITERS = "ChangeArchive RecordArchiveCheck DeleteVolume ChangePolicy SetSchedule"
 WRITERS_AND_NODES = "SnapshotDelete SnapshotHold NoteBackup ChangeExpiry RecordExpiryRun"
@@ -66,7 +66,7 @@ RESPONSES = """
     SnapshotRecords Granted VolumeStatsResponse ChangePage KeyVersions ChunkReports View Volumes
     TransactResponse JoinResponse ControlSnapshot Status Events Credentials Durability Vitals Schedules
     UsageResponse SettingValue Marks
-    WatchResponse AccessKeyView DiskAdded
+    WatchResponse UnconfirmedWrite CachesState AccessKeyView DiskAdded
     ExpiryStates Mirrors PeerAccess RoleState SiteState MirrorSettings KeyScopes
     DiskWarnings CertificateAccess AuditTrail DeleteLogging CredentialRotated
     DiskRemoval DiskDependents BucketSettings Archives

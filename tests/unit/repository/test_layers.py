@@ -95,7 +95,7 @@ PURE_MODULES = {
     "expiry": "due forecast results rules undo_log versions",
     "gateway/csi": "exchange node",
     "gateway/fuse": "cookies incomplete_files wal_indexes",
-    "gateway/fuse/cache": "batch_conflicts dir_leases inodes nodes pending_changes stat_ahead",
+    "gateway/fuse/cache": "batch_conflicts dir_leases inodes kernel_names nodes pending_changes stat_ahead",
     "gateway/nbd": "claims",
     "gateway/objects": "bucket_policy permissions",
     "gateway/s3": "routing tags",
@@ -130,7 +130,7 @@ PURE_MODULES = {
     "volume/memory": "budget cache_pool chunk_keys shares",
     "volume/serving": """
         audit authorization hibernation history hosting listing lookups owner_lease pacing promises published
-        read_leases requests settings space_survey stats watch
+        cache_leases read_leases requests settings space_survey stats watch
     """,
 }
 """The modules that perform no I/O, by folder. `*` stands for all modules of the folder itself."""

@@ -28,7 +28,7 @@ from blockstore.gateway.fuse.cache.batch_conflicts import (
 from blockstore.gateway.fuse.cache.inodes import VersionedInode
 from blockstore.gateway.fuse.cache.pending_changes import OUTDATED, PendingChanges, is_directory_key
 from blockstore.models.tree import inode_key
-from blockstore.models.tree_rules import TreeTransaction, refuse
+from blockstore.models.tree_rules import TreeTransaction
 
 log = logging.getLogger("blockstore.fuse")
 
@@ -83,13 +83,13 @@ class BatchDriver:
     def check(self) -> None:
         """Raise OSError if an acknowledged change could not be stored."""
         if self.failure is not None:
-            refuse(self.failure.code)
+            raise OSError(self.failure.code, self.failure.message)
 
     def report_skipped(self) -> None:
         """Raise EIO if changes have been skipped since the last call."""
         if self.n_skipped:
             self.n_skipped = 0
-            refuse(errno.EIO)
+            raise OSError(errno.EIO, "A pending change was skipped because of another client's.")
 
     def may_survive_unlink(self, key: bytes) -> bool:
         """Return True if an unlink of `key` is pending or was skipped, so that the name may not be free."""

@@ -11,13 +11,14 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from blockstore.bounded_cache import BoundedDict
+from blockstore.config import CACHE_TRUST_SECONDS
 from blockstore.models.tree import Inode
 
 KEYS_MAX = 200_000
 """About 150 MB of memory."""
 OWN_CHANGES_MAX = 10_000
 DIRECTORY_ENTRIES_MAX = 50_000
-TRUST_SECONDS = 1.0
+TRUST_SECONDS = CACHE_TRUST_SECONDS
 
 
 class VersionedInode(NamedTuple):
@@ -46,13 +47,25 @@ class InodeCache:
         self._is_fixed = is_fixed
         self._last_change = 0  # The highest sequence that has caused an invalidation.
         self.last_update_at = float("-inf")
-        """Time at which the last successful `Watch` request was sent."""
+        """The earliest time at which the owner can have made its last report."""
+
+    @property
+    def trusted_until(self) -> float:
+        return self.last_update_at + TRUST_SECONDS
 
     def find(self, key: bytes, now: float) -> VersionedInode | None:
         """Return the cached inode, or None if it is absent or the cache is stale."""
         if not self._is_fixed and now - self.last_update_at > TRUST_SECONDS:
             return None
         return self._seen.get(key)
+
+    def find_unverified(self, key: bytes) -> VersionedInode | None:
+        """Return the cached inode even if the cache is stale."""
+        return self._seen.get(key)
+
+    def may_have_changed(self, key: bytes, now: float) -> bool:
+        """Return True unless the reports show that the key has not changed during any request in flight."""
+        return now > self.trusted_until or any(load.is_void or key in load.changed for load in self._loads)
 
     def __contains__(self, key: bytes) -> bool:
         return key in self._seen
@@ -102,23 +115,17 @@ class InodeCache:
         """Return True if `sequence` is recorded as a change made by this mount."""
         return sequence in self._own
 
-    def find_stale_entries(
-        self, changed: Iterable[tuple[bytes, int]] | None, *, of_files: bool
-    ) -> dict[bytes, int]:
+    def find_stale_entries(self, changed: Iterable[tuple[bytes, int]] | None) -> dict[bytes, int]:
         """Return the inode numbers of the cached directory entries that these changes have outdated, by key.
 
-        If the changes are unknown, pass None. Only entries of subdirectories count, unless `of_files` is set.
+        If the changes are unknown, pass None.
         """
         stale: Iterable[tuple[bytes, VersionedInode]] = self._seen.items()
         if changed is not None:
             stale = [
                 (key, seen) for key, last in changed if (seen := self._seen.get(key)) and seen.sequence < last
             ]
-        return {
-            key: seen.inode.ino
-            for key, seen in stale
-            if key.startswith(b"e") and (of_files or seen.inode.is_directory)
-        }
+        return {key: seen.inode.ino for key, seen in stale if key.startswith(b"e")}
 
     def clear(self, sequence: int = 0) -> None:
         """Drop all cached inodes and invalidate the fetches in progress, after changes up to `sequence`."""

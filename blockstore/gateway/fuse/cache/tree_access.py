@@ -31,7 +31,7 @@ from blockstore.gateway.fuse.cache.batch_conflicts import ChangeIntent, SharedDi
 from blockstore.gateway.fuse.cache.batching import BatchDriver
 from blockstore.gateway.fuse.cache.dir_leases import DirectoryLeases
 from blockstore.gateway.fuse.cache.inodes import InodeCache, VersionedInode
-from blockstore.gateway.fuse.cache.pending_changes import is_batchable, is_directory_key
+from blockstore.gateway.fuse.cache.pending_changes import FIRST_PROVISIONAL, is_batchable, is_directory_key
 from blockstore.gateway.fuse.cache.quota import QuotaEstimate
 from blockstore.gateway.fuse.cache.stat_ahead import StatAhead
 from blockstore.models.bucket import is_missing_object
@@ -51,7 +51,7 @@ from blockstore.trees.context import TreeContext
 from blockstore.trees.dir_leases import recall_lease, recall_leases
 from blockstore.trees.indexed_session import IndexedTreeSession
 from blockstore.trees.orphans import reclaim_removed_files
-from blockstore.trees.storage import LOOKUP_ATTEMPTS_MAX, commit, is_stored_at
+from blockstore.trees.storage import LOOKUP_ATTEMPTS_MAX, commit, is_stored_at, wait_for_mounts
 
 TIMEOUT_SECONDS = StallSeconds(300.0)
 """How long requests wait for an unreachable owner before they fail."""
@@ -141,7 +141,7 @@ class TreeAccess:
         """Return a directory entry from the cache, or None on a cache miss."""
         key = entry_key(directory, name)
         entry = self.find_cached_inode(key)
-        if entry is None:
+        if entry is None or (entry.sequence > FIRST_PROVISIONAL and self.is_in_doubt(key)):
             return None
         self._stat_ahead.note_hit(directory, key)
         if not entry.inode.is_elsewhere:
@@ -149,6 +149,12 @@ class TreeAccess:
         storage_key = inode_key(entry.inode.ino)
         seen = self.find_cached_inode(storage_key)
         return None if seen is None else ResolvedEntry(seen.inode, storage_key, seen.sequence, entry.sequence)
+
+    def is_in_doubt(self, key: bytes) -> bool:
+        """Return True for a pending directory or symbolic link that may have been stored and renamed."""
+        entry = self.batches.pending.inodes.get(key)
+        is_traversed = entry is not None and (entry.inode.is_directory or entry.inode.is_link)
+        return is_traversed and self.inode_cache.may_have_changed(key, self.now())
 
     def find_cached_inode(self, storage_key: bytes) -> VersionedInode | None:
         pending = self.batches.pending.inodes
@@ -165,7 +171,11 @@ class TreeAccess:
         `recalls`, also find a file whose creation another mount has deferred.
         """
         key = entry_key(directory, name)
-        [entry, folder] = await self.fetch([key, inode_key(directory)])
+        if self.is_in_doubt(key):
+            await self.batches.drain()
+        known = self.inode_cache.find_unverified(key)
+        predicted = [inode_key(known.inode.ino)] if known and known.inode.is_elsewhere else []
+        entry, folder, *inodes = await self.fetch([key, inode_key(directory), *predicted])
         if folder is None:
             refuse(errno.ESTALE)
         if entry is None:
@@ -174,7 +184,9 @@ class TreeAccess:
         if not entry.inode.is_elsewhere:
             return ResolvedEntry(entry.inode, key, entry.sequence, entry.sequence)
         storage_key = inode_key(entry.inode.ino)
-        [seen] = await self.fetch([storage_key])
+        [seen] = inodes if predicted == [storage_key] else await self.fetch([storage_key])
+        if seen is None and await self.fetch([key]) != [entry]:  # a rename has replaced it meanwhile
+            return await self.fetch_entry(directory, name, recalls=recalls)
         return None if seen is None else ResolvedEntry(seen.inode, storage_key, seen.sequence, entry.sequence)
 
     async def fetch_missed_entry(self, directory: int, name: bytes, *, recalls: bool) -> ResolvedEntry | None:
@@ -435,12 +447,14 @@ class TreeAccess:
         *,
         may_batch: bool = False,
         intent: ChangeIntent | None = None,
+        on_committed: Callable[[int], None] | None = None,
     ) -> int:
         """Commit the change that `build` builds, and retry on conflicts.
 
         On retries, `build` is called with True and must bypass the cache. Return the change's sequence, or 0
         if there was nothing to do. With `may_batch`, a mount with `--stored-by-fsync` may only queue the
         change, and return a provisional version. `intent` lets the queued change survive a conflict.
+        `on_committed` gets the sequence before the wait for other mounts.
         """
         if self.at:
             refuse(errno.EROFS, self.tree.name)
@@ -455,6 +469,10 @@ class TreeAccess:
                 return version
             sequence = await self.try_change(change)
             if sequence:
+                if on_committed is not None:
+                    on_committed(sequence)
+                if change.is_unconfirmed:
+                    await wait_for_mounts(self.session, sequence)
                 await reclaim_removed_files(self.session, change, TIMEOUT_SECONDS)
                 return sequence
             await self._recall_leases(change)
@@ -466,7 +484,7 @@ class TreeAccess:
 
     async def _try_batch(self, change: TreeTransaction, intent: ChangeIntent | None) -> int:
         """Queue a change that the owner is expected to accept. Return its provisional version, or else 0."""
-        if not self.stored_by_fsync or not is_batchable(change):
+        if not self.stored_by_fsync or not is_batchable(change) or change.retires_names:
             return 0
         if any(change.values.values()):
             await self.quota.update()
@@ -525,7 +543,7 @@ class TreeAccess:
         if lost:
             await self.settle_locks()  # the lock may be in the middle of a normal release
             if not lost.isdisjoint(more()):
-                refuse(errno.EIO)
+                raise OSError(errno.EIO, "A lock on the file has expired.")
             if not lost.isdisjoint(self.guards):
                 await self.reacquire_lock()
 

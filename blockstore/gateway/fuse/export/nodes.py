@@ -24,6 +24,7 @@ from blockstore.gateway.fuse.export.node_ids import (
     derive_generation,
     derive_virtual_id,
 )
+from blockstore.gateway.fuse.failure_log import with_errno
 from blockstore.models.tree import Inode, inode_key, orphan_key
 from blockstore.models.tree_rules import refuse
 from blockstore.trees.storage import is_stored_at
@@ -90,7 +91,7 @@ class ExportedNodeTable(FuseNodeTable):
         identity = VirtualIdentity(at, ino, is_list, via)
         number = derive_virtual_id(self.tree_digest, identity)
         if number in self._nodes and _identify(self._nodes[number]) != identity:
-            refuse(errno.EIO)  # a hash collision
+            raise OSError(errno.EIO, "Two files in snapshots have the same node ID.")
         return number
 
     # --- lifetime
@@ -130,7 +131,8 @@ class ExportedNodeTable(FuseNodeTable):
         except NotFound:  # the tree or the snapshot was deleted
             node = None
         except BlockStoreError as error:
-            refuse(errno.EACCES if isinstance(error, PermissionDenied) else errno.EIO)
+            code = errno.EACCES if isinstance(error, PermissionDenied) else errno.EIO
+            raise with_errno(code, error) from error
         if number not in self._nodes:  # otherwise a concurrent request was faster
             if node is None:
                 refuse(errno.ESTALE)

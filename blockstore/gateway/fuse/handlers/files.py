@@ -352,7 +352,7 @@ class FileHandlers:
                 # the name. Check after the last await, during which another request may have reacquired the
                 # lock.
                 if guards and access.guards is not guards:
-                    refuse(errno.EIO)
+                    raise OSError(errno.EIO, "The mount's lock expired before the new file was stored.")
                 if spot.inode is None:
                     created[0] = inode
                     return rules.create(spot, rules.SUPERUSER, inode, content, time.time_ns())
@@ -480,7 +480,7 @@ class FileHandlers:
         if handle.error_code:
             if r.op == FuseOp.FSYNC:
                 self._state.incomplete.note_reported(file.node.ino)
-            refuse(handle.error_code)
+            raise OSError(handle.error_code, "Earlier writes to the open file were lost.")
         if r.op == FuseOp.FSYNC and not file.node.access.at:
             self._report_loss(file.node.ino)
         return b""
@@ -493,7 +493,7 @@ class FileHandlers:
         if (mark := self._state.incomplete.marks.get(ino)) is not None:
             self._state.incomplete.forget(ino)
             if not mark.is_reported or self._state.export is not None:
-                refuse(errno.EIO)
+                raise OSError(errno.EIO, "Earlier writes to the file were lost.")
 
     async def _release(self, r: FuseRequest) -> bytes:
         """Handle RELEASE. The kernel ignores the result, so a write error goes to `LostWrites`."""

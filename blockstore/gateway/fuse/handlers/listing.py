@@ -93,20 +93,20 @@ class ListingHandlers:
         if listing is None or not start:  # a rewind lists the current contents
             listing = self._handles[number] = DirectoryHandle(self._state.nodes.find(r.node))
         with_attributes = r.op == FuseOp.READDIRPLUS
-        entries: list[bytes] = []
         index = start
         while True:
             while index >= len(listing.names) and not listing.is_complete:
                 await self._list_more(listing)
             if index >= len(listing.names):
                 break
-            entry = listing.names[index]
-            n_bytes -= _count_bytes(entry[0], with_attributes)
+            n_bytes -= _count_bytes(listing.names[index][0], with_attributes)
             if n_bytes < 0:
                 break
             index += 1
-            entries.append(self._emit(listing.node, entry, index, with_attributes))
-        return b"".join(entries)
+        numbered = enumerate(listing.names[start:index], start + 1)
+        return b"".join(
+            self._emit(listing.node, entry, cookie, with_attributes) for cookie, entry in numbered
+        )
 
     async def _list_more(self, listing: DirectoryHandle) -> None:
         """Append the next page of entries to `listing`."""
@@ -233,7 +233,7 @@ class ListingHandlers:
             inode, nanoseconds = node.file.inode, 0
         seconds = self._state.seconds(parent.access)
         return (
-            p.encode_entry(inode, node.id, seconds, self._state.entry_cache_seconds(inode), nanoseconds)
+            p.encode_entry(inode, node.id, seconds, self._state.grant_name(parent, name, inode), nanoseconds)
             + plain
         )
 

@@ -47,7 +47,8 @@ class DirectoryHandlers:
         entry = await parent.access.fetch_missed_entry(parent.ino, name, recalls=name != SNAPSHOTS)
         if entry is not None:
             self._state.cached_lookups.forget(r.pid, entry.inode.ino)
-            return self._state.entry(parent.access, entry, parent.via)
+            seconds = self._state.grant_name(parent, name, entry.inode, r.pid)
+            return self._state.entry(parent.access, entry, parent.via, seconds)
         if name == SNAPSHOTS and not parent.access.at:
             node = self._state.nodes.note_snapshot_list(parent)
             return p.encode_entry(snapshot_list_inode(node, self._state.mounted_at_ns), node.id, 0)

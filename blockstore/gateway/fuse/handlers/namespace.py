@@ -13,6 +13,7 @@ import time
 from blockstore.codec.messages import SET
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.batch_conflicts import ChangeIntent
+from blockstore.gateway.fuse.cache.kernel_names import OwnNameChange
 from blockstore.gateway.fuse.cache.nodes import FuseNode
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS, ResolvedEntry
 from blockstore.gateway.fuse.handlers.publishing import check_directory_complete, check_file_complete
@@ -220,6 +221,7 @@ class NamespaceHandlers:
 
     async def _remove_directory(self, r: FuseRequest) -> bytes:
         parent, name, removed = self._state.writable(r.node), bytes(r.body[:-1]), list[Inode]()
+        key = entry_key(parent.ino, name)
 
         async def judge(refresh: bool) -> TreeTransaction:
             spot = await self._state.access.resolve(parent.ino, name, refresh=refresh)
@@ -233,9 +235,13 @@ class NamespaceHandlers:
             removed[:] = [spot.inode] if spot.inode is not None else []
             return rules.remove_directory(spot, rules.SUPERUSER, time.time_ns())
 
+        def on_committed(sequence: int) -> None:
+            self._state.kernel_names.on_committed(own, sequence, {key: removed[0].ino}, {})
+            self._state.nodes.removed(removed[0])
+
         await self._state.access.store_pending()  # the entry count of a pending directory is an estimate
-        await self._state.access.change(judge)
-        self._state.nodes.removed(removed[0])
+        with self._state.kernel_names.changing(key) as own:
+            await self._state.access.change(judge, on_committed=on_committed)
         return b""
 
     def _check_empty(self, spot: ResolvedPath) -> None:
@@ -289,27 +295,45 @@ class NamespaceHandlers:
                 change.bounds += dict.fromkeys(ancestry.bounds)
             return change
 
+        def on_committed(sequence: int) -> None:
+            self._note_renamed(own, sequence, *spots, is_exchange=bool(flags & p.RENAME_EXCHANGE))
+
         await self._flush_name(source_parent, names[0], (target_parent.ino, names[1]))
         if flags & p.RENAME_EXCHANGE:
             await self._flush_name(target_parent, names[1], (source_parent.ino, names[0]))
         await self._state.access.store_pending()
-        async with self._state.hold_deferred(target_parent.ino, names[1]) as unborn:
-            is_done = await self._state.access.change(judge)
-            if is_done and unborn is not None:
-                self._state.unlink_deferred(unborn)
-        if is_done:
-            source, target = spots
-            assert source.inode is not None
-            self._state.incomplete.note_name_used(target.key)
-            if not flags & p.RENAME_EXCHANGE:
-                if target.inode is not None and target.inode.is_directory:
-                    self._state.nodes.removed(target.inode)
-                await self._finish_unlink(target, was_open=was_open)
-            elif target.inode is not None and target.inode_key == target.key:
-                self._state.nodes.moved(target.inode.ino, source.key)
-            if source.inode_key == source.key:
-                self._state.nodes.moved(source.inode.ino, target.key)
+        keys = entry_key(source_parent.ino, names[0]), entry_key(target_parent.ino, names[1])
+        with self._state.kernel_names.changing(*keys) as own:
+            async with self._state.hold_deferred(target_parent.ino, names[1]) as unborn:
+                is_done = await self._state.access.change(judge, on_committed=on_committed)
+                if is_done and unborn is not None:
+                    self._state.unlink_deferred(unborn)
+            if is_done and not flags & p.RENAME_EXCHANGE:
+                await self._finish_unlink(spots[1], was_open=was_open)
         return b""
+
+    def _note_renamed(
+        self,
+        own: OwnNameChange,
+        sequence: int,
+        source: ResolvedPath,
+        target: ResolvedPath,
+        *,
+        is_exchange: bool,
+    ) -> None:
+        """Move the nodes and the kernel's names after a rename has been committed."""
+        state = self._state
+        moves = [(source, target), (target, source)] if is_exchange else [(source, target)]
+        inos = {spot.key: 0 if spot.inode is None else spot.inode.ino for spot in (source, target)}
+        state.kernel_names.on_committed(own, sequence, inos, {old.key: new.key for old, new in moves})
+        state.incomplete.note_name_used(target.key)
+        if not is_exchange and target.inode is not None and target.inode.is_directory:
+            state.nodes.removed(target.inode)
+        for old, new in moves:
+            if old.inode_key == old.key:
+                state.nodes.moved(inos[old.key], new.key)
+            if state.is_alone:  # the inode cache lacks the new name, so no report would expire it
+                state.stale_entries.add({new.key: inos[old.key]})
 
     async def _flush_name(self, parent: FuseNode, name: bytes, target: tuple[int, bytes]) -> None:
         """Flush a file before it is renamed, so that it is complete under its new name.

@@ -17,7 +17,6 @@ from blockstore.gateway.fuse.cache.batch_conflicts import format_path
 from blockstore.gateway.fuse.cache.tree_access import TreeAccess
 from blockstore.gateway.fuse.state import MountState
 from blockstore.models.tree import ROOT, Inode, entry_key, inode_key
-from blockstore.models.tree_rules import refuse
 
 log = logging.getLogger("blockstore.fuse")
 
@@ -71,7 +70,7 @@ async def report_missing_files(mounted: MountState, directory: int, *, is_data_o
                     incomplete.note_reported(ino)
                 else:
                     incomplete.note_name_used(keys[ino])
-            refuse(errno.EIO)
+            raise OSError(errno.EIO, "The creation of a file below the directory was lost.")
 
 
 def _parent_of(key: bytes) -> int:
@@ -150,7 +149,7 @@ async def _fetch_entries(access: TreeAccess, directory: int) -> AsyncGenerator[t
 async def _refuse_file(access: TreeAccess, ino: int, key: bytes) -> NoReturn:
     path = await _fetch_path(access, key) if key.startswith(b"e") else f"<inode {ino}>"
     log.error("incomplete_file_refused path=%r reason='writes to it were lost'", path)
-    refuse(errno.EIO)
+    raise OSError(errno.EIO, "A file is incomplete, because writes to it were lost.")
 
 
 async def _fetch_path(access: TreeAccess, key: bytes) -> str:

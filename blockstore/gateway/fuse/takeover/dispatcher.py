@@ -168,7 +168,7 @@ class RecordingDispatcher(ExportDispatcher):
                 return await self._handle_failed(r, number)
         if self._is_write_after_loss(r) and leaves_hole(r, self._state.handle(numbers[0]).file.inode.size):
             self._note_refused_write(r, numbers[0])
-            refuse(errno.EIO)
+            raise OSError(errno.EIO, "The write would leave a hole where earlier writes were lost.")
         if r.op in (FuseOp.READ, FuseOp.WRITE) and self._are_open(numbers):
             handle = self._state.handle(numbers[0])
             if self._reads_lost_journal(r, handle):
@@ -202,7 +202,7 @@ class RecordingDispatcher(ExportDispatcher):
             return b""  # the file is gone, but this handle has lost nothing
         elif is_open and r.op == FuseOp.WRITE:
             self._note_refused_write(r, number)
-        return refuse(code)
+        raise OSError(code, "The open file or its writes were lost when the mount's server died.")
 
     def _note_refused_write(self, r: FuseRequest, number: int) -> None:
         """Fail all writers if the data is from a memory mapping, because any of them may have written it."""

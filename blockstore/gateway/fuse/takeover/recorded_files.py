@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import errno
 import logging
-import os
 from collections import defaultdict
 from collections.abc import Container
 
@@ -32,7 +31,7 @@ log = logging.getLogger("blockstore.fuse")
 SWEEP_SECONDS = 0.2
 """How long a record may outlast changes that were stored in the background."""
 CONCURRENT_REOPENS = 32
-CRASH_ERROR = OSError(errno.EIO, os.strerror(errno.EIO))
+CRASH_ERROR = OSError(errno.EIO, "The mount's server died.")
 
 
 class RecordedFiles:

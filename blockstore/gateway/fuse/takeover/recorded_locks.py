@@ -30,7 +30,7 @@ from blockstore.gateway.fuse.takeover.node_lock import NodeLock
 from blockstore.gateway.fuse.takeover.rules import choose_locks
 from blockstore.gateway.fuse.takeover.state_dir import TakeoverLog
 from blockstore.models.tree import MOUNTS
-from blockstore.models.tree_rules import TreeTransaction, refuse
+from blockstore.models.tree_rules import TreeTransaction
 from blockstore.trees.locks import END_OF_FILE, LOCK, OWNER, HeldLock, lock_prefix
 from blockstore.trees.range_locks import RangeLock
 from blockstore.trees.storage import try_commit
@@ -102,7 +102,7 @@ class RecordedMountLock(MountLock):
             access.guards = [*access.node_guards]
             access.leases.begin(0)
             await super().exit()
-            refuse(errno.EIO)
+            raise OSError(errno.EIO, "The node has lost its lock on the volume.")
         await super().reacquire()
 
     async def exit(self) -> None:
@@ -155,7 +155,7 @@ class RecordedLocks(LockHandlers):
         self, holder: FuseLockHolder, held: Sequence[RangeLock], start: int, end: int, exclusive: bool | None
     ) -> list[RangeLock] | None:
         if exclusive is not None and self.mount_lock.node_lock.is_lost:
-            refuse(errno.EIO)
+            raise OSError(errno.EIO, "The node has lost its lock on the volume.")
         updated = await super()._request_change(holder, held, start, end, exclusive)
         if updated is None:
             self._note_proposal(holder, None)

@@ -145,7 +145,7 @@ class RecordedConnection(FuseConnection):
         while self.unanswered:
             request, error_code = self.unanswered.pop(next(iter(self.unanswered)))
             if error_code:
-                self._send(p.encode_error(request.unique, error_code))
+                self._fail(request, OSError(error_code, "The mount's server died during the request."))
             elif self._records.find(RequestRecord, request.unique) is None:
                 self._dispatch(nursery, request)
             else:
@@ -237,6 +237,7 @@ async def serve_descriptor(
     is_alone: bool = False,
     allow_other: bool = False,
     stored_by_fsync: bool = False,
+    caches_names: bool = True,
     index_directory: Path | None = None,
     on_ready: Callable[[], None] = lambda: None,
 ) -> None:
@@ -273,6 +274,7 @@ async def serve_descriptor(
         export=state_dir, first_handle=identity.generation << HANDLE_BITS,
     )  # fmt: skip
     mounted.has_local_locks |= is_mirror
+    mounted.caches_names = caches_names
     mounted.permissions = MountPermissions(allow_other, identity.tree_enforces_acls)
     if allow_other and tree_enforces_acls and not identity.tree_enforces_acls:
         log.warning("acls_not_enforced tree=%s", tree.name)
