@@ -23,7 +23,7 @@ async def take_tree(tree, machine) -> None:
 
 
 def fails_with_eio():
-    return pytest.raises(OSError, match="Input/output error")
+    return pytest.raises(OSError, match=r"\[Errno 5\]")
 
 
 @pytest.mark.parametrize("n_bytes", [10, MiB + 1])

@@ -89,7 +89,7 @@ def test_mount_that_lost_its_index_lock_cannot_change_the_database() -> None:
         machine.thaw()
         await kernel.write(database, b"2")
         for handle in (log, database):
-            with pytest.raises(OSError, match="Input/output error"):
+            with pytest.raises(OSError, match=r"\[Errno 5\]"):
                 await kernel.sync(handle)
         for request in [(index, READ, 128, 128, 2), (database, WRITE)]:
             with pytest.raises(OSError) as caught:  # noqa: PT011
@@ -97,7 +97,7 @@ def test_mount_that_lost_its_index_lock_cannot_change_the_database() -> None:
             assert caught.value.errno == errno.ENOLCK
         await kernel.close(index)
         for handle in (log, database):
-            with pytest.raises(OSError, match="Input/output error"):
+            with pytest.raises(OSError, match=r"\[Errno 5\]"):
                 await kernel.close(handle)
         assert (await tree.read("db"), await tree.read("db-wal")) == (b"1", b"1")
         await kernel.lock(await kernel.open(await kernel.look_up(1, "db-shm")), WRITE, 128, 128)

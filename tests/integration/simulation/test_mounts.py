@@ -72,7 +72,7 @@ def test_file_created_before_suspension_is_not_recreated(who_notices, monkeypatc
         if who_notices == "another call":
             monkeypatch.setattr(TreeAccess, "resolve", while_the_lock_is_taken_anew)
         machine.thaw()
-        with pytest.raises(OSError, match="Input/output error"):
+        with pytest.raises(OSError, match=r"\[Errno 5\]"):
             await kernel.close(handle)
         assert not await tree.exists("/d/lock")
 
@@ -89,7 +89,7 @@ def test_lost_lock_can_be_reacquired_after_unlock() -> None:
             await tree.write("/f", b"2")
         machine.thaw()
         await kernel.write(handle, b"3")
-        with pytest.raises(OSError, match="Input/output error"):
+        with pytest.raises(OSError, match=r"\[Errno 5\]"):
             await kernel.sync(handle)
         with pytest.raises(OSError) as caught:  # noqa: PT011
             await kernel.lock(handle, UNLOCK)
@@ -111,7 +111,7 @@ def test_enospc_on_one_file_does_not_affect_others() -> None:
         handles = [await kernel.create(directory, name) for name in ("new", "removed")]
         for handle in handles:
             await kernel.write(handle, b"2" * 500_000)
-            with pytest.raises(OSError, match="No space"):
+            with pytest.raises(OSError, match=r"\[Errno 28\]"):
                 await kernel.sync(handle)
         assert await kernel.list(directory) == {"new", "removed", "there"}
         await kernel.unlink(directory, "there")
@@ -120,7 +120,7 @@ def test_enospc_on_one_file_does_not_affect_others() -> None:
         await kernel.make_directory(directory, "other")
         await kernel.unlink(directory, "other", FuseOp.RMDIR)
         await kernel.close(handles[1])
-        with pytest.raises(OSError, match="No space"):
+        with pytest.raises(OSError, match=r"\[Errno 28\]"):
             await kernel.close(handles[0])
         assert await kernel.list(directory) == {"new"}
         assert await tree.read("/d/new") == b""
@@ -139,7 +139,7 @@ def test_data_refused_at_the_last_close_is_not_stored_later(is_locked) -> None:
         handle = await kernel.open(await kernel.look_up(1, "f"))
         await kernel.write(handle, b"new" * 10_000)
         await tree.set_quota(bytes=1)
-        with pytest.raises(OSError, match="No space"):
+        with pytest.raises(OSError, match=r"\[Errno 28\]"):
             await kernel.request(FuseOp.FLUSH, 0, protocol.FLUSH_IN.pack(handle, 0, 0, 1))
         await tree.set_quota()
         lock = kernel._operations._state.handle(handle).file.busy if is_locked else trio.Lock()
@@ -147,7 +147,7 @@ def test_data_refused_at_the_last_close_is_not_stored_later(is_locked) -> None:
             nursery.start_soon(kernel.request, FuseOp.RELEASE, 0, protocol.RELEASE_IN.pack(handle, 0, 0, 1))
             await tree.stat("/f")  # RELEASE arrives during this request
         assert await tree.read("/f") == b"old"
-        with pytest.raises(OSError, match="Input/output error"):
+        with pytest.raises(OSError, match=r"\[Errno 5\]"):
             await kernel.sync(await kernel.open(await kernel.look_up(1, "f")))
 
     with_mount(work)
@@ -167,7 +167,7 @@ def test_data_under_a_lost_lock_is_uploaded_only_once() -> None:
         links.rates[machine.name] = 1e9
         for is_first in (True, False, False):
             links.sent_bytes.clear()
-            with pytest.raises(OSError, match="Input/output error"):
+            with pytest.raises(OSError, match=r"\[Errno 5\]"):
                 await kernel.sync(handle)
             assert (links.sent_bytes[machine.name] > 100_000) == is_first
         with pytest.raises(OSError):  # noqa: PT011

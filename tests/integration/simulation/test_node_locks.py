@@ -87,7 +87,7 @@ def with_holder(tmp_path: Path, work: Callable[..., Awaitable[None]]) -> None:
 
 
 def fails_with_eio():
-    return pytest.raises(OSError, match="Input/output error")
+    return pytest.raises(OSError, match=r"\[Errno 5\]")
 
 
 @pytest.mark.parametrize("takeover", ["never", "before", "after"])

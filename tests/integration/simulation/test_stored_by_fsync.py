@@ -145,7 +145,7 @@ def test_conflicting_unlink_is_skipped_and_reported_once(caplog, after_chmod: bo
         await write(kernel, directory, "after")
         await tree.write("/d/shared", b"theirs")
         await rename(kernel, directory, b"before", b"renamed")
-        with pytest.raises(OSError, match="Input/output error"):
+        with pytest.raises(OSError, match=r"\[Errno 5\]"):
             await sync(kernel)
         await write(kernel, directory, "later")
         await sync(kernel)
@@ -198,7 +198,7 @@ def test_delayed_chmod_spares_another_file_of_the_same_name() -> None:
         _, node = await begin_shared(kernel)
         await chmod(kernel, node, 0o400)
         await tree.rename("/new", "/d/shared")
-        with pytest.raises(OSError, match="Input/output error"):
+        with pytest.raises(OSError, match=r"\[Errno 5\]"):
             await sync(kernel)
         assert (await tree.stat("/d/shared")).st_mode & 0o777 != 0o400
 
@@ -211,7 +211,7 @@ def test_chmod_of_a_renamed_file_is_reported(caplog) -> None:
         await chmod(kernel, node, 0o600)
         await write(kernel, directory, "after")
         await tree.rename("/d/shared", "/moved")
-        with pytest.raises(OSError, match="Input/output error"):
+        with pytest.raises(OSError, match=r"\[Errno 5\]"):
             await sync(kernel)
         assert await names(tree) == {"after"}
 
@@ -225,7 +225,7 @@ def test_file_that_was_opened_before_its_unlink_was_skipped_spares_other_files()
         await kernel.unlink(directory, "shared")
         handle = await kernel.create(directory, "shared")
         await tree.write("/d/shared", b"theirs")
-        with pytest.raises(OSError, match="Input/output error"):
+        with pytest.raises(OSError, match=r"\[Errno 5\]"):
             await sync(kernel)
         await trio.sleep(0.5)
         kernel._operations._state.access.inode_cache.clear()  # as after missed change reports
@@ -275,7 +275,7 @@ def test_full_store_does_not_delete_the_original_of_a_lost_copy(monkeypatch, cap
         monkeypatch.setattr(tree_access, "commit", refuse_data)
         await write(kernel, directory, "copy")
         await kernel.unlink(directory, "original")
-        with pytest.raises(OSError, match="No space") as caught:
+        with pytest.raises(OSError, match=r"\[Errno 28\]") as caught:
             await sync(kernel)
         assert caught.value.errno == errno.ENOSPC
         assert await names(tree) == {"original"}
