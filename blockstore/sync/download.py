@@ -116,6 +116,7 @@ def copy_out(
 
     Raises:
         FileExistsError: The target or one of its entries exists and must not be replaced.
+        FileNotFoundError: The source is missing, or was renamed or removed before all of it was copied.
     """
     check_target(target)
     entry_filter, status = EntryFilter(selection, source), tree.stat(source)
@@ -123,7 +124,9 @@ def copy_out(
         nullcontext(True) if replace and os.path.isdir(target) else _mark_unfinished(target) as target_existed
     ):
         download = _TreeDownload(tree, target_existed, on_progress, on_left_out, entry_filter, replace)
-        download.fill(source, target, status, tree.getxattrs(source), is_top=True)
+        download.fill(
+            source, download.fetch_entries(source), target, status, tree.getxattrs(source), is_top=True
+        )
         entry_filter.report_missing(on_left_out)
     return Copied(download.n_names, download.n_bytes)
 
@@ -147,6 +150,7 @@ class _TreeDownload:
         self._on_progress, self._on_skipped = on_progress, on_left_out
         self._temp_name = "" if replaces else TEMP_NAME
         self._hard_link_paths: dict[int, str] = {}  # The first copied path of each hard-linked inode.
+        self._has_missed_entries = False
         self.n_names = self.n_bytes = 0
 
     def _advance(self, n_names: int, n_bytes: int) -> None:
@@ -155,9 +159,14 @@ class _TreeDownload:
         self.n_bytes += n_bytes
         self._on_progress(n_names, n_bytes)
 
+    def fetch_entries(self, path: str) -> Sequence[DownloadEntry]:
+        """Return the selected entries of a tree directory."""
+        return self._filter.of(self._tree.scandir(path), lambda child: child.is_dir())
+
     def fill(
         self,
         path: str,
+        entries: Sequence[DownloadEntry],
         into: str,
         status: os.stat_result,
         xattrs: Mapping[str, bytes],
@@ -165,7 +174,6 @@ class _TreeDownload:
         is_top: bool = False,
     ) -> None:
         """Copy the contents and attributes of the tree directory `path` into an existing local directory."""
-        entries = self._filter.of(self._tree.scandir(path), lambda child: child.is_dir())
         small = SmallFileBatch(self._tree, path, partial(self._write_small, path, into))
         for entry in entries:
             child_target = os.path.join(into, entry.name)
@@ -173,12 +181,15 @@ class _TreeDownload:
                 if self._target_existed and (reason := why_protected(child_target)):
                     raise PermissionError(errno.EPERM, f"its target is {reason}", child_target)
                 if entry.is_dir():
+                    children = self.fetch_entries(entry.path)  # A vanished directory leaves no empty copy.
                     _make_folder(child_target, self._target_existed, self._replaces)
-                    self.fill(entry.path, child_target, entry.stat(), entry.xattrs)
+                    self.fill(entry.path, children, child_target, entry.stat(), entry.xattrs)
                     self._advance(1, 0)
                 else:
                     self._copy(entry, child_target, small)
         small.finish()
+        if is_top and self._has_missed_entries and self._tree.stat(path).st_ino != status.st_ino:
+            raise FileNotFoundError(errno.ENOENT, "was replaced during the copy", path)
         if self._target_existed and not self._replaces:
             _check_no_extra_entries(into, {UNFINISHED_NAME, *(entry.name for entry in entries)})
         if is_top:  # The top directory is finished last.
@@ -195,6 +206,7 @@ class _TreeDownload:
         except FileNotFoundError as error:
             if error.filename != path:
                 raise
+            self._has_missed_entries = True
         except (Corrupt, OSError) as error:
             if not is_per_file_error(error):
                 raise

@@ -6,7 +6,7 @@ supply the rules that differ between file trees and buckets, and transfer the da
 These rules hold for every adapter:
 
 - An entry that the filter excludes is never deleted.
-- Nothing is deleted below a source directory that cannot be read.
+- Nothing is deleted below a source directory that cannot be read or has vanished.
 - An empty source never empties the target.
 - Entries are deleted only after the copy has finished, unless the copy needs their names.
 """
@@ -16,10 +16,13 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import Enum, auto
-from functools import partial
+from functools import lru_cache, partial
 from typing import Generic, Literal, NamedTuple, TypeVar
 
-from blockstore.sync.extraneous import Extraneous, nothing_to_copy
+from blockstore.sync.extraneous import Extraneous, nothing_to_copy, with_parents
+from blockstore.trees.vanished import list_if_present
+
+_CACHED_LISTINGS_MAX = 64
 
 Entry = TypeVar("Entry")
 Result = TypeVar("Result")
@@ -56,6 +59,7 @@ class SyncPlanner(ABC, Generic[Entry]):
 
     def __init__(self, source_name: str, *, has_filter: bool) -> None:
         self._source_name, self._has_filter = source_name, has_filter
+        self._missing: set[str] = set()  # The topmost target paths that the source lacked.
 
     @abstractmethod
     def list_source(self, directory: str) -> Mapping[str, Entry]:
@@ -105,6 +109,25 @@ class SyncPlanner(ABC, Generic[Entry]):
             raise nothing_to_copy(self._source_name)
         return extraneous
 
+    def confirm_extraneous(self, paths: Sequence[str]) -> list[str]:
+        """Return those of the `others` from `find_extraneous` that the source still lacks.
+
+        A directory that is rotated by renames is briefly absent, and may have been copied since.
+        """
+
+        @lru_cache(_CACHED_LISTINGS_MAX)
+        def list_source(directory: str) -> Mapping[str, Entry] | None:
+            sources = list_if_present(self.list_source, directory)
+            return None if not directory and self.is_source_empty(sources or {}) else sources
+
+        def is_still_missing(path: str) -> bool:
+            directory, _, name = path.rpartition("/")
+            sources = list_source(directory)
+            return sources is not None and not (name in sources and self.is_selected(path, sources[name]))
+
+        missing = set(filter(is_still_missing, sorted(self._missing)))
+        return [path for path in paths if not missing.isdisjoint(with_parents(path))]
+
     def _changes_in(
         self, directory: str, sources: Mapping[str, Entry], targets: Mapping[str, Entry]
     ) -> Iterator[tuple[SyncChange, ComparisonResult]]:
@@ -123,7 +146,8 @@ class SyncPlanner(ABC, Generic[Entry]):
             if not is_in_target:
                 yield self.describe(kind, path, source), ComparisonResult.DIFFERENT
             if (children := self._list_source_if_readable(path)) is not None:
-                yield from self._changes_in(path, children, self.list_target(path) if is_in_target else {})
+                existing = self._list_target_if_present(path) if is_in_target else None
+                yield from self._changes_in(path, children, existing or {})
 
     def _collect_extraneous(
         self, directory: str, sources: Mapping[str, Entry], extraneous: Extraneous
@@ -133,6 +157,7 @@ class SyncPlanner(ABC, Generic[Entry]):
             source = sources.get(name)
             if source is None or not self.is_selected(path, source):
                 if self.may_delete(path):
+                    self._missing.add(path)
                     extraneous.others.extend(self._deletable_paths(path, target))
             elif not self.is_directory(target):
                 continue  # the copy replaces the file
@@ -151,14 +176,19 @@ class SyncPlanner(ABC, Generic[Entry]):
             paths = self._deletable_paths(child_path, child)
             n_complete += paths == [child_path]
             deletable += paths
-        return [path] if n_complete == len(self.list_target(path)) else deletable
+        children = self._list_target_if_present(path)
+        return [path] if children is not None and n_complete == len(children) else deletable
 
     def _selected_targets(self, directory: str) -> Iterator[tuple[str, str, Entry]]:
         """Yield the path, name and entry of each selected entry in a target directory."""
-        for name, target in self.list_target(directory).items():
+        for name, target in (self._list_target_if_present(directory) or {}).items():
             path = _join(directory, name)
             if self.is_selected(path, target):
                 yield path, name, target
+
+    def _list_target_if_present(self, directory: str) -> Mapping[str, Entry] | None:
+        """List a target directory, or return None for a subdirectory that has vanished."""
+        return list_if_present(self.list_target, directory) if directory else self.list_target(directory)
 
     def _list_source_if_readable(self, directory: str) -> Mapping[str, Entry] | None:
         """List a source directory, or return None if that raises `OSError`."""

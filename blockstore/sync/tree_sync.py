@@ -141,17 +141,23 @@ class TreeMirror:
     """A planned copy that also deletes extraneous entries. Nothing changes until `execute` is called."""
 
     def __init__(
-        self, extraneous: Extraneous, target: str, remove: Remove, copy: Callable[[], Copied], finish: Finish
+        self,
+        planner: TreePlanner,
+        extraneous: Extraneous,
+        target: str,
+        remove: Remove,
+        copy: Callable[[], Copied],
+        finish: Finish,
     ) -> None:
         self._extraneous, self._target, self._remove = extraneous, target, remove
-        self._copy, self._finish = copy, finish
+        self._planner, self._copy, self._finish = planner, copy, finish
         self._copied = Copied(0, 0)
         self.spared: Mapping[str, str] = {}
         """Descriptions of the protected paths in the target, which are never deleted."""
 
     @property
     def extraneous(self) -> list[str]:
-        """The target paths that will be deleted."""
+        """The target paths that will be deleted. `execute` drops those that have reappeared in the source."""
         return [self._path(name) for name in (*self._extraneous.blocking, *self._extraneous.others)]
 
     def execute(self) -> Copied:
@@ -164,8 +170,10 @@ class TreeMirror:
         return self._copied
 
     def _run_copy(self) -> None:
-        """Run the copy and keep its totals."""
+        """Run the copy and keep its totals, then check again what is extraneous."""
         self._copied = self._copy()
+        others = self._extraneous.others  # The deletion step holds this list.
+        others[:] = self._planner.confirm_extraneous(others)
 
     def _clear(self, names: Sequence[str]) -> None:
         """Remove the named entries from the target, ignoring those that are already gone."""
@@ -192,7 +200,8 @@ def plan_mirror_upload(
         NotFound: There is something to delete but nothing to copy.
     """
     check_source(source)
-    extraneous = _upload_planner(tree, source, target, selection).find_extraneous()
+    planner = _upload_planner(tree, source, target, selection)
+    extraneous = planner.find_extraneous()
 
     def remove(path: str) -> None:
         if stat.S_ISDIR(tree.stat(path, follow_symlinks=False).st_mode):
@@ -207,7 +216,7 @@ def plan_mirror_upload(
             )
 
     copy = partial(copy_in, tree, source, target, on_progress, on_left_out, selection, replace=True)
-    return TreeMirror(extraneous, target, remove, copy, finish)
+    return TreeMirror(planner, extraneous, target, remove, copy, finish)
 
 
 def plan_mirror_download(
@@ -242,7 +251,8 @@ def plan_mirror_download(
             else:
                 yield name
 
-    extraneous = TreePlanner(source, list_tree, list_local, selection, is_equal).find_extraneous()
+    planner = TreePlanner(source, list_tree, list_local, selection, is_equal)
+    extraneous = planner.find_extraneous()
     extraneous = Extraneous(list(deletable(extraneous.blocking)), list(deletable(extraneous.others)))
 
     def remove(path: str) -> None:
@@ -257,7 +267,7 @@ def plan_mirror_download(
             download_attributes(tree, path, os.path.join(target, folder), tree.stat(path), on_left_out)
 
     copy = partial(copy_out, tree, source, target, on_progress, on_left_out, selection, replace=True)
-    mirror = TreeMirror(extraneous, target, remove, copy, finish)
+    mirror = TreeMirror(planner, extraneous, target, remove, copy, finish)
     mirror.spared = spared
     return mirror
 

@@ -17,6 +17,7 @@ from blockstore.models.tree_rules import READ, TreeTransaction, check_access, re
 from blockstore.public import public
 from blockstore.trees.context import TreeContext, apply_change, resolve_existing, resolve_path
 from blockstore.trees.file_handle import stat_of
+from blockstore.trees.storage import LOOKUP_ATTEMPTS_MAX
 
 INODES_PER_REQUEST = 250
 MISSING_PATH_ERRNOS = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
@@ -86,7 +87,21 @@ async def path_exists(tree: TreeContext, path: AnyPath, timeout: TimeLimit) -> b
 async def list_directory(tree: TreeContext, path: AnyPath, timeout: TimeLimit) -> list[TreeEntry]:
     """List a directory. All pages are read at the same point in time."""
     path = path_text(path)
-    prefix = await _fetch_directory_prefix(tree, path, timeout)
+    directory = await _fetch_directory(tree, path, timeout)
+    for _ in range(LOOKUP_ATTEMPTS_MAX):
+        entries = await _fetch_all_entries(tree, path, directory_prefix(directory.ino), timeout)
+        if len(entries) >= directory.size:
+            return entries
+        # It has lost entries since the lookup, possibly after it was removed from this path.
+        listed, directory = directory, await _fetch_directory(tree, path, timeout)
+        if directory.ino == listed.ino:
+            return entries
+    raise OSError(errno.ESTALE, os.strerror(errno.ESTALE), path)
+
+
+async def _fetch_all_entries(
+    tree: TreeContext, path: str, prefix: bytes, timeout: TimeLimit
+) -> list[TreeEntry]:
     entries: list[TreeEntry] = []
     at, start = tree.at, b""
     while True:
@@ -101,7 +116,7 @@ async def fetch_directory_page(
     tree: TreeContext, path: str, name_prefix: bytes, start: bytes, limit: int, timeout: TimeLimit
 ) -> tuple[list[TreeEntry], bytes]:
     """Return up to `limit` entries from the name `start` on, and the start of the next page or b""."""
-    prefix = await _fetch_directory_prefix(tree, path, timeout)
+    prefix = directory_prefix((await _fetch_directory(tree, path, timeout)).ino)
     first = prefix + max(start, name_prefix)
     request = ListKeys(prefix=prefix + name_prefix, limit=limit, at=tree.at, start=first)
     page = await tree.session.fetch_page(request, timeout)
@@ -109,14 +124,14 @@ async def fetch_directory_page(
     return entries, page.next[len(prefix) :] if page.more else b""
 
 
-async def _fetch_directory_prefix(tree: TreeContext, path: str, timeout: TimeLimit) -> bytes:
-    """Check that `path` is a readable directory, and return the key prefix of its entries."""
+async def _fetch_directory(tree: TreeContext, path: str, timeout: TimeLimit) -> Inode:
+    """Check that `path` is a readable directory, and return its inode."""
     spot = (await resolve_existing(tree, path, timeout))[0].spot
     assert spot.inode is not None
     if not spot.inode.is_directory:
         refuse(errno.ENOTDIR, path)
     check_access(spot.inode, tree.who, READ, path)
-    return directory_prefix(spot.inode.ino)
+    return spot.inode
 
 
 async def _fetch_entries(

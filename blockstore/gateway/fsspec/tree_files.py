@@ -27,6 +27,7 @@ from blockstore.models.tree_acls import inherit_acls, plan_xattr_copy
 from blockstore.models.tree_rules import check_xattrs
 from blockstore.trees.atomic_write import FILE_MODE, AtomicFileWriter, NewTreeEntry
 from blockstore.trees.metadata import MISSING_PATH_ERRNOS, TreeEntry
+from blockstore.trees.vanished import list_if_present
 
 BUFFER_BYTES = 256 * KiB
 """Size of the read buffer, a compromise between sequential scans and small random reads."""
@@ -113,13 +114,7 @@ class TreeFiles:
 
         Links to directories are not followed, because they may form a cycle.
         """
-        try:
-            entries = self._tree.scandir(f"/{name}")
-        except NotFound:  # the tree or the snapshot is gone
-            raise
-        except (FileNotFoundError, NotADirectoryError):  # only this directory is gone
-            return
-        for entry in entries:
+        for entry in list_if_present(self._tree.scandir, f"/{name}") or ():
             path = f"{name}/{entry.name}" if name else entry.name
             yield self._entry(path, entry)
             if entry.is_dir():

@@ -308,8 +308,13 @@ class TreeCopyPlan:
         self._merges = False  # Whether several sources may write to the same local directory.
         self._jobs: list[tuple[str, CopyJob]] = []
         self._plans: list[Iterable[SyncChange]] = []
-        self.extraneous: list[str] = []
+        self._mirrors: list[TreeMirror] = []
         self.n_names = self.n_bytes = 0
+
+    @property
+    def extraneous(self) -> list[str]:
+        """The target paths to delete, or after `execute` those that were deleted."""
+        return [path for mirror in self._mirrors for path in mirror.extraneous]
 
     def execute(self) -> None:
         """Run the copy jobs. If there are several, skip and report those that fail on an individual file."""
@@ -341,7 +346,7 @@ class TreeCopyPlan:
     def _add(self, path: str, sync: TreeMirror) -> None:
         """Queue a mirror job, collect the paths that it will delete and report protected ones."""
         report_spared(sync.spared)
-        self.extraneous += sync.extraneous
+        self._mirrors.append(sync)
         self._jobs.append((path, sync.execute))
 
     def _advance(self, n_bytes: int) -> None:

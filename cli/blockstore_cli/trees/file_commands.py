@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 import stat
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import click
 
@@ -14,8 +13,9 @@ import blockstore
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.formatting import escape_name, format_size
 from blockstore.trees.metadata import TreeEntry
+from blockstore.trees.vanished import list_if_present
 from blockstore_cli.files.objects import missing_names_error
-from blockstore_cli.output import ProgressLine, confirm, format_table, print_result
+from blockstore_cli.output import ProgressLine, confirm, format_table, print_notice, print_result
 from blockstore_cli.settings import example, settings
 from blockstore_cli.timestamps import format_timestamp
 from blockstore_cli.trees.paths import (
@@ -114,7 +114,7 @@ def du(address: str, summarize: bool) -> None:
         sums: list[tuple[str, int, int]] = []
         for entry in entries:
             before = counted.items, counted.bytes
-            for descendant in itertools.chain([entry], walk_tree(tree, entry.path) if entry.is_dir() else ()):
+            for descendant in _walk_entries(tree, [entry]):
                 is_new = descendant.inode() not in seen
                 seen.add(descendant.inode())
                 counted.advance(1, descendant.stat().st_size if is_new and not descendant.is_dir() else 0)
@@ -134,10 +134,19 @@ def du(address: str, summarize: bool) -> None:
 
 def walk_tree(tree: blockstore.FileTree, path: str) -> Iterator[TreeEntry]:
     """Yield every entry below a directory, depth first, with parents before their children."""
-    for entry in tree.scandir(path):
+    return _walk_entries(tree, tree.scandir(path))
+
+
+def _walk_entries(tree: blockstore.FileTree, entries: Iterable[TreeEntry]) -> Iterator[TreeEntry]:
+    """Yield the entries and their descendants. Print a notice for each directory that has vanished."""
+    for entry in entries:
         yield entry
-        if entry.is_dir():
-            yield from walk_tree(tree, entry.path)
+        if not entry.is_dir():
+            continue
+        if (children := list_if_present(tree.scandir, entry.path)) is None:
+            print_notice(f"skipped: {escape_name(entry.path)}: it was renamed or removed meanwhile")
+        else:
+            yield from _walk_entries(tree, children)
 
 
 @click.command("cat", cls=TreeCommand, epilog=example("blockstore fs cat home:/docs/a.txt"))

@@ -1,0 +1,148 @@
+"""Commands and methods that walk a tree while another client renames or removes its directories."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import pytest
+
+import blockstore
+from blockstore.errors import NotFound
+from blockstore.trees import metadata
+from blockstore.trees.removal import remove_path
+from tests.support.command_line import command
+from tests.support.embedded_store import directory, select_store, store
+
+__all__ = ["command", "directory", "select_store", "store"]
+
+
+@pytest.fixture
+def tree(store):
+    tree = store.create_file_tree("t")
+    for name in "abc":
+        tree.mkdir(f"/d/{name}", parents=True)
+        tree.write(f"/d/{name}/f", b"data")
+    yield tree
+    with suppress(NotFound):
+        store.delete_file_tree("t")
+
+
+@pytest.fixture
+def before_listing(monkeypatch):
+    """A function that schedules one action for each of the next listings of a path."""
+    scandir, pending = blockstore.FileTree.scandir, {}
+
+    def act_and_list(self, path="/", **options):
+        if pending.get(path):
+            pending[path].pop(0)()
+        return scandir(self, path, **options)
+
+    monkeypatch.setattr(blockstore.FileTree, "scandir", act_and_list)
+    yield lambda path, *actions: pending.update({path: list(actions)})
+    assert not any(pending.values())
+
+
+@pytest.fixture(params=["renamed", "replaced by a file"])
+def vanishing(request, tree, before_listing) -> None:
+    def vanish() -> None:
+        tree.rename("/d/b", "/moved")
+        if request.param != "renamed":
+            tree.write("/d/b", b"")
+
+    before_listing("/d/b", vanish)
+
+
+def test_find_continues_and_names_the_directory(command, vanishing) -> None:
+    output = command("find", "t:/d", "--type", "f", "--json")
+    assert [line["name"] for line in output.lines()] == ["/d/a/f", "/d/c/f"]
+    assert "/d/b" in output.err
+    command("find", "t:/typo", code=66)
+
+
+def test_du_continues(command, vanishing) -> None:
+    assert command("fs", "du", "-s", "t:/d", "--json").json()["bytes"] == 8
+
+
+def test_walk_does_not_yield_the_directory_as_empty(tree, vanishing) -> None:
+    assert [top for top, _, _ in tree.walk("/d")] == ["/d", "/d/a", "/d/c"]
+    with pytest.raises(FileNotFoundError):
+        list(tree.walk("/typo"))
+
+
+@pytest.mark.parametrize("pattern", ["*/f", "**/f"])
+def test_glob_continues(tree, vanishing, pattern) -> None:
+    assert [str(path) for path in (tree / "d").glob(pattern)] == ["/d/a/f", "/d/c/f"]
+    with pytest.raises(FileNotFoundError):
+        list((tree / "typo").glob(pattern))
+
+
+def test_deleted_tree_fails_the_walk(store, tree, before_listing) -> None:
+    before_listing("/d/b", lambda: store.delete_file_tree("t"))
+    with pytest.raises(NotFound):
+        list(tree.walk("/d"))
+
+
+def test_download_creates_no_empty_directory(tree, vanishing, tmp_path) -> None:
+    tree.copy_out("/d", tmp_path / "out", on_left_out=lambda path, error: None)
+    assert sorted(path.name for path in (tmp_path / "out").iterdir()) == ["a", "c"]
+
+
+@pytest.mark.parametrize("is_recreated", [False, True])
+def test_download_fails_if_its_source_is_renamed(tree, before_listing, tmp_path, is_recreated) -> None:
+    def rotate() -> None:
+        tree.rename("/d", "/previous")
+        if is_recreated:
+            tree.mkdir("/d")
+
+    before_listing("/d/b", rotate)
+    with pytest.raises(FileNotFoundError):
+        tree.copy_out("/d", tmp_path / "out")
+
+
+def test_sync_keeps_the_copy_of_a_directory_that_it_could_not_list(tree, before_listing, tmp_path) -> None:
+    tree.copy_out("/d", tmp_path / "out")
+    before_listing("/d/b", lambda: tree.rename("/d/b", "/moved"), lambda: None)
+    before_listing("/d/c", lambda: tree.rename("/moved", "/d/b"))
+    tree.copy_out("/d", tmp_path / "out", delete=True)
+    assert (tmp_path / "out/b/f").exists()
+
+
+def test_sync_keeps_a_directory_that_was_absent_only_while_it_planned(
+    command, tree, before_listing, tmp_path
+) -> None:
+    tree.copy_out("/d", tmp_path / "out")
+    (tmp_path / "out/extra").touch()
+    tree.rename("/d/b", "/moved")
+    before_listing("/d/a", lambda: tree.rename("/moved", "/d/b"))
+    report = command("fs", "cp", "--delete", "--yes", "t:/d", str(tmp_path / "out"), "--json").json()
+    assert sorted(path.name for path in (tmp_path / "out").iterdir()) == ["a", "b", "c"]
+    assert report["deleted"] == 1
+
+
+def test_sync_continues_if_a_target_directory_vanishes(tree, vanishing, tmp_path) -> None:
+    (tmp_path / "in/b").mkdir(parents=True)
+    (tmp_path / "in/b/new").touch()
+    tree.copy_in(tmp_path / "in", "/d", delete=True)
+    assert (tree.listdir("/d"), tree.listdir("/d/b")) == (["b"], ["new"])
+
+
+def test_sync_keeps_excluded_files_of_a_target_directory_that_returns(tree, before_listing, tmp_path) -> None:
+    (tmp_path / "in/a").mkdir(parents=True)
+    before_listing("/d/b", lambda: tree.rename("/d/b", "/moved"))
+    before_listing("/d/c", lambda: tree.rename("/moved", "/d/b"))
+    tree.copy_in(tmp_path / "in", "/d", delete=True, rules=["- f"])
+    assert tree.exists("/d/b/f")
+
+
+def test_directory_that_is_removed_after_its_lookup_is_not_listed_as_empty(tree, monkeypatch) -> None:
+    resolve = metadata.resolve_existing
+
+    async def resolve_and_remove(context, path, timeout):
+        monkeypatch.setattr(metadata, "resolve_existing", resolve)
+        result = await resolve(context, path, timeout)
+        await remove_path(context, path, timeout)
+        return result
+
+    monkeypatch.setattr(metadata, "resolve_existing", resolve_and_remove)
+    with pytest.raises(FileNotFoundError):
+        tree.listdir("/d/b")
