@@ -50,7 +50,7 @@ async def fetch_path_history(
         except (FileNotFoundError, NotADirectoryError):
             status = None
         record = tree.record
-        if versions and _is_same_version(versions[-1].stat, status):
+        if versions and is_same_version(versions[-1].stat, status):
             version = versions.pop()
         elif versions or status is not None:
             version = PathVersion(status, False, 0, "", "", 0.0)
@@ -67,7 +67,7 @@ async def fetch_path_history(
     return versions[::-1]
 
 
-def _is_same_version(first: os.stat_result | None, second: os.stat_result | None) -> bool:
+def is_same_version(first: os.stat_result | None, second: os.stat_result | None) -> bool:
     """Return True if both are None, or have the same inode number, ctime and size."""
     if first is None or second is None:
         return first is second

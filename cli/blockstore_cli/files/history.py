@@ -20,7 +20,7 @@ from blockstore_cli.address import (
     parse_object_address,
     parse_writable_address,
 )
-from blockstore_cli.files.folder_history import FolderVersion, fetch_folder_history
+from blockstore_cli.files.folder_history import FolderVersion, MissingData, fetch_folder_history
 from blockstore_cli.files.version_output import (
     format_locks,
     version_fields,
@@ -43,7 +43,7 @@ def log(target: str) -> None:
     contains all other versions, with their IDs and locks.
 
     If objects were deleted from a folder, the command names the newest snapshot that has any of them and
-    prints the command that restores them.
+    the snapshot with the most missing data, and prints the commands that restore them.
     """
     address = parse_object_address(target, name_needed=":" not in target)
     if address.snapshot:
@@ -73,11 +73,13 @@ def log(target: str) -> None:
     if not folder_versions:
         print_result(report, text)
         return
-    snapshot = next((version.last_snapshot for version in folder_versions if version.n_missing), "")
     print_log(
         {**report, "folder_versions": [_folder_version_to_json(version) for version in folder_versions]},
         "\n\n".join(filter(None, (text, _format_folder_versions(folder_versions)))),
-        snapshot,
+        [
+            MissingData(version.last_snapshot, version.n_missing, version.missing_bytes)
+            for version in folder_versions
+        ],
         ["restore", "-r", "--missing", str(folder)],
     )
 
@@ -100,18 +102,36 @@ def _has_versions(bucket: blockstore.Bucket, prefix: str) -> bool:
     return bucket.versioning().state != "off" and next(bucket.versions(prefix), None) is not None
 
 
-def print_log(report: dict[str, Any], text: str, snapshot: str, restore_words: Sequence[str]) -> None:
-    """Print a log and, unless `snapshot` is empty, the command that restores deleted names from it."""
-    if not snapshot:
+def print_log(
+    report: dict[str, Any], text: str, candidates: Sequence[MissingData], restore_words: Sequence[str]
+) -> None:
+    """Print a log and the commands that restore deleted names. The candidates are sorted newest first.
+
+    A job that keeps replacing its files makes every snapshot hold something that is missing now, so the
+    newest one may have been taken after the deletion that the user wants to undo.
+    """
+    candidates = [missing for missing in candidates if missing.n_names]
+    if not candidates:
         print_result(report, text)
         return
-    command = format_undo_command([*restore_words, "--at", snapshot])
-    print_result({**report, "snapshot": snapshot, "restore": command}, text)
+    newest, largest = candidates[0], max(candidates, key=lambda missing: (missing.n_bytes, missing.n_names))
+    command = format_undo_command([*restore_words, "--at", newest.snapshot])
+    report = {**report, "snapshot": newest.snapshot, "restore": command}
+    advice = _format_advice(newest, "is the newest snapshot with data that is missing now", command)
+    if largest is not newest:
+        command = format_undo_command([*restore_words, "--at", largest.snapshot])
+        report["most_missing"] = {"snapshot": largest.snapshot, "restore": command, **largest.to_json()}
+        advice += "\n" + _format_advice(largest, "has the most missing data", command)
+    print_result(report, text)
     if not settings().json:
-        print_notice(
-            f"@{snapshot} is the newest snapshot with data that is missing now. To restore that data, run:\n"
-            f"  {escape_name(command)}"
-        )
+        print_notice(advice)
+
+
+def _format_advice(missing: MissingData, reason: str, command: str) -> str:
+    return (
+        f"@{missing.snapshot} {reason} ({missing.describe()}). To restore that data, run:\n"
+        f"  {escape_name(command)}"
+    )
 
 
 missing_option = click.option(
@@ -473,7 +493,7 @@ def _format_folder_versions(versions: Sequence[FolderVersion]) -> str:
 
 def _folder_version_to_json(version: FolderVersion) -> dict[str, Any]:
     counts = {"objects": version.n_objects, "bytes": version.n_bytes, "missing": version.n_missing}
-    return counts | seen_in_to_json(version)
+    return counts | {"missing_bytes": version.missing_bytes} | seen_in_to_json(version)
 
 
 def seen_in_to_json(version: blockstore.ObjectVersion | PathVersion | FolderVersion) -> dict[str, Any]:

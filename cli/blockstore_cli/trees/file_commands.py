@@ -21,6 +21,7 @@ from blockstore_cli.timestamps import format_timestamp
 from blockstore_cli.trees.paths import (
     TreeCommand,
     TreePathArgument,
+    format_entry_size,
     open_tree,
     parse_tree_path,
     resolve_target_path,
@@ -50,7 +51,7 @@ def ls(address: str, in_full: bool) -> None:
         print_result(
             _file_to_json(name, info),
             f"{stat.filemode(info.st_mode)} {info.st_nlink:>3} {info.st_uid:>5} {info.st_gid:>5} "
-            f"{format_size(info.st_size):>9}  {format_timestamp(info.st_mtime)}  {escape_name(name)}",
+            f"{format_entry_size(info):>9}  {format_timestamp(info.st_mtime)}  {escape_name(name)}",
         )
 
 

@@ -7,7 +7,6 @@ import os
 import stat
 import time
 from collections import Counter
-from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -15,8 +14,7 @@ import click
 
 import blockstore
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound
-from blockstore.formatting import escape_name, format_size
-from blockstore.trees.history import PathVersion
+from blockstore.formatting import escape_name
 from blockstore_cli.files.history import (
     format_seen_in,
     format_undo_command,
@@ -28,9 +26,11 @@ from blockstore_cli.files.history import (
 from blockstore_cli.output import ProgressLine, confirm, format_table, print_result
 from blockstore_cli.settings import example, settings
 from blockstore_cli.timestamps import format_timestamp
+from blockstore_cli.trees.missing_entries import count_missing
 from blockstore_cli.trees.paths import (
     TreeCommand,
     TreePathArgument,
+    format_entry_size,
     parse_tree_path,
     parse_tree_snapshot,
     target_exists_error,
@@ -45,7 +45,8 @@ def log(address: str) -> None:
     """List the versions of a file or directory, newest first.
 
     Earlier versions come from snapshots. Use `blockstore fs restore` to restore one. If the path or an entry
-    of the directory was deleted, the command prints the command that restores it.
+    of the directory was deleted, the command names the newest snapshot that has deleted data and the
+    snapshot with the most, and prints the commands that restore it.
     """
     tree_path = parse_tree_path(address)
     if tree_path.snapshot:
@@ -55,9 +56,14 @@ def log(address: str) -> None:
     with settings().open() as store:
         tree = store.file_tree(tree_path.tree)
         versions = tree.log(tree_path.path)
-        snapshot = _fetch_snapshot_with_missing(tree, tree_path.path, versions)
+        compared, counts = ProgressLine("compared", len(versions), 0), []
+        for version in versions:
+            counts.append(count_missing(tree, tree_path.path, version, versions[0].stat))
+            compared.advance(1, 0)
+    compared.end()
+    is_directory = any(version.stat and stat.S_ISDIR(version.stat.st_mode) for version in versions)
     rows = [
-        (format_timestamp(version.stat.st_mtime), format_size(version.stat.st_size), format_seen_in(version))
+        (format_timestamp(version.stat.st_mtime), format_entry_size(version.stat), format_seen_in(version))
         if version.stat
         else ("-", "absent", format_seen_in(version))
         for version in versions
@@ -68,31 +74,16 @@ def log(address: str) -> None:
             "mode": version.stat.st_mode if version.stat else None,
             "modified": version.stat.st_mtime if version.stat else None,
             **seen_in_to_json(version),
+            **(missing.to_json() if is_directory else {}),
         }
-        for version in versions
+        for version, missing in zip(versions, counts, strict=True)
     ]
     print_log(
         {"name": tree_path.path, "versions": reports},
         format_table(("MODIFIED", "SIZE", "SEEN IN"), rows, right="SIZE"),
-        snapshot,
+        counts if is_directory else counts[:2],  # Of a deleted file, the last version is the one to restore.
         ["fs", "restore", "--missing", str(tree_path)],
     )
-
-
-def _fetch_snapshot_with_missing(
-    tree: blockstore.FileTree, path: str, versions: Sequence[PathVersion]
-) -> str:
-    """Return the newest snapshot that has the deleted path or a deleted entry of it, or ""."""
-    current, *earlier = versions
-    if current.stat is None:
-        return earlier[0].last_snapshot
-    if earlier and stat.S_ISDIR(current.stat.st_mode):
-        names = set(tree.listdir(path))
-        for version in earlier:
-            is_directory = version.stat is not None and stat.S_ISDIR(version.stat.st_mode)
-            if is_directory and not names.issuperset(tree.at(version.last_snapshot).listdir(path)):
-                return version.last_snapshot
-    return ""
 
 
 @click.command(

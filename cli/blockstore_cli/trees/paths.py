@@ -14,6 +14,7 @@ import click
 
 import blockstore
 from blockstore.errors import AlreadyExists, BlockStoreError, InvalidRequest, NotFound, of_path
+from blockstore.formatting import format_count, format_size
 from blockstore_cli.settings import StoreCommand
 from blockstore_cli.signals import interrupt_on_termination
 from blockstore_cli.timestamps import DatedSnapshot, parse_snapshot_or_time, parse_times
@@ -120,3 +121,10 @@ class TreeCommand(StoreCommand):
             if isinstance(error, FileExistsError):
                 raise AlreadyExists(f"file or directory {path!r}", "file", path) from error
             raise of_path(error, path) from error
+
+
+def format_entry_size(status: os.stat_result) -> str:
+    """Format the size of a file, or that of a directory, which is the number of its entries."""
+    return (
+        format_count(status.st_size, "item") if stat.S_ISDIR(status.st_mode) else format_size(status.st_size)
+    )

@@ -159,3 +159,51 @@ def test_recreated_directory_with_other_permissions_is_reported(tree) -> None:
     tree.chmod("/d/sub", 0o777)
     result = tree.restore_missing("/d", "s")
     assert (result.added, result.differing) == (1, ("/d/sub",))
+
+
+def test_folder_log_also_names_the_snapshot_with_the_most_missing_data(command, bucket) -> None:
+    bucket.put("d/model", b"weights")
+    bucket.snapshot("early")
+    bucket.put("d/kept", b"kept")
+    bucket.snapshot("full")
+    bucket.delete("d/model")
+    assert "most_missing" not in command("log", "b:d/", "--json").json()
+    for name in ("d/tmp1", "d/tmp2"):
+        bucket.put(name, b"x")
+    bucket.snapshot("late")
+    for name in ("d/tmp1", "d/tmp2"):
+        bucket.delete(name)
+    log = command("log", "b:d/", "--json").json()
+    most = log["most_missing"]
+    assert (log["snapshot"], most["snapshot"], most["missing_bytes"]) == ("late", "full", 7)
+    assert most["restore"] in command("log", "b:d/").err
+    command(*shlex.split(most["restore"])[1:])
+    assert contents(bucket) == {"d/model": b"weights", "d/kept": b"kept"}
+
+
+@pytest.mark.parametrize("is_deleted_again", [False, True])
+def test_tree_log_also_names_the_snapshot_with_the_most_missing_data(command, tree, is_deleted_again) -> None:
+    tree.rmtree("/d")
+    tree.mkdir("/d/sub", parents=True)
+    tree.write("/d/tmp", b"x")
+    tree.snapshot("late")
+    tree.unlink("/d/tmp")
+    if is_deleted_again:
+        tree.rmtree("/d")
+    log = command("log", "t:/d", "--json").json()
+    most = log["most_missing"]
+    assert (log["snapshot"], most["snapshot"], most["missing_bytes"]) == ("late", "s", len(LARGE) + 8)
+    assert command(*shlex.split(most["restore"])[1:], "--json").json()["added"] == most["missing"]
+    assert tree.read("/d/sub/x") == b"sub/x"
+
+
+def test_tree_log_marks_counts_that_it_cut_short(command, tree, monkeypatch) -> None:
+    monkeypatch.setattr("blockstore_cli.trees.missing_entries.DIRECTORIES_MAX", 1)
+    tree.rmtree("/d")
+    version = command("log", "t:/d", "--json").json()["versions"][-1]
+    assert (version["missing"], version["missing_truncated"]) == (6, True)
+
+
+def test_entry_count_of_a_directory_is_not_printed_as_bytes(command, tree) -> None:
+    for words in (("log", "t:/d"), ("fs", "ls", "t:/")):
+        assert "5 items" in command(*words).out
