@@ -30,7 +30,10 @@ LEVELS: Final = {
         "raised default policies; checks of archives; handovers; mirrored sites, settings, holds "
         "and undo logs; accepting the loss of a journal's tail; sync markers; object versions and locks."
     ),
-    7: "Floors of open journal chunks; reports of unreadable files and of refused clients; cache leases.",
+    7: (
+        "Floors of open journal chunks; reports of unreadable fragment files and of refused clients; "
+        "cache leases; the hosts and processes of mounts."
+    ),
 }
 
 LEVEL: Final = max(LEVELS)
@@ -63,6 +66,7 @@ LEVEL_WITH_KNOWN_LENGTHS: Final = 6
 LEVEL_WITH_LIMITED_OVERHANG: Final = 5
 LEVEL_WITH_MACHINES: Final = 5
 LEVEL_WITH_MIRRORS: Final = 5
+LEVEL_WITH_MOUNT_HOLDERS: Final = 7
 LEVEL_WITH_OWNER_MERGES: Final = 7
 LEVEL_WITH_PARTIAL_MOVES: Final = 4
 LEVEL_WITH_RAISED_DEFAULTS: Final = 6

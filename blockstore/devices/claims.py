@@ -19,6 +19,7 @@ from blockstore.codec.messages import ABSENT, ANY, KeyWrite, WriteMany
 from blockstore.devices.fencing import DeviceWriterState, fetch_mark, put_token
 from blockstore.devices.reading import fetch_size
 from blockstore.errors import NotFound, PreconditionFailed
+from blockstore.formatting import escape_name
 from blockstore.models.block import TOKEN_BYTES
 from blockstore.models.bucket import is_missing_object
 from blockstore.models.device_claim import (
@@ -83,8 +84,8 @@ def device_identity(session: VolumeSession) -> str:
 def device_in_use(name: str, claim: DeviceClaim) -> PreconditionFailed:
     """Return the error for an operation that a claim prevents."""
     error = PreconditionFailed(
-        f"Block device {name!r} is in use by the NBD gateway at {claim.server} on host {claim.host}. Stop "
-        "the client that uses it, or force the operation."
+        f"Block device {name!r} is in use by the NBD gateway at {escape_name(claim.server)} on host "
+        f"{escape_name(claim.host)}. Stop the client that uses it, or force the operation."
     )
     error.next_step = (
         "Shut down the guest or detach the device, then try again. A client that crashed or exited without "

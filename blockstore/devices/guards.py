@@ -38,6 +38,7 @@ from blockstore.errors import (
     Unavailable,
     UnknownFormat,
 )
+from blockstore.formatting import escape_name
 from blockstore.models.block import TOKEN_BYTES, WRITER_KEY
 from blockstore.models.device_claim import CLAIM_KEY, CLAIM_VERSION, ClaimRecord, ClaimState, encode_claim
 from blockstore.models.write_scheduler import WakeEvent
@@ -111,7 +112,9 @@ async def guard_writer(
         if use.token != writer.token:
             error = writer.mark_taken_over(session.name)
             if use.claim is not None:
-                error.next_step = f"The NBD gateway on host {use.claim.host} is using the device."
+                error.next_step = (
+                    f"The NBD gateway on host {escape_name(use.claim.host)} is using the device."
+                )
             raise error
         record = use.record
         if record is None or record.state is not ClaimState.CLAIMED:

@@ -39,6 +39,8 @@ MOUNTS: Final = 2
 """A reserved inode number that every writable mount holds a lock on."""
 WRITING_NODE: Final = 3
 """A reserved inode number that the writing node of a `ReadWriteOnce` volume holds an exclusive lock on."""
+MOUNT_HOLDERS: Final = 4
+"""A reserved inode number whose lock keys name the hosts and processes of the writable mounts."""
 TREE_NUMBERS: Final = struct.Struct("<2q")  # the format's version, and the watermark
 WATERMARK: Final = 1
 HAS_WATERMARK: Final = 1 << 62

@@ -30,6 +30,7 @@ from blockstore.trees.locks import (
     delete_lock,
     take_lock,
 )
+from blockstore.trees.mount_holders import describe_holders, forget_holder, record_holder
 from blockstore.trees.range_locks import fetch_conflicts
 
 log = logging.getLogger("blockstore.fuse")
@@ -71,8 +72,9 @@ class MountLock:
                     if exclusive
                     else " with --alone, which excludes other writable mounts."
                 )
+                holders = await describe_holders(session, blocking)
                 raise in_use(
-                    f"File tree {self._state.tree.name!r} is mounted elsewhere{reason}",
+                    f"File tree {self._state.tree.name!r} is mounted elsewhere{reason} {holders}",
                     "Unmount it there first, or mount a snapshot with --at.",
                 )
             await break_copied_mount_locks(session, self._state.tree.view.volume, blocking)
@@ -85,6 +87,7 @@ class MountLock:
                 await delete_lock(session, mount_lock)
             raise
         self._use_lock(mount_lock)
+        await record_holder(session, mount_lock)
 
     def _check_no_local_locks(self) -> None:
         """Raise EIO if a process may rely on a file lock that has not excluded other mounts."""
@@ -135,3 +138,4 @@ class MountLock:
         if mount is not None:
             with suppress(OSError, BlockStoreError):
                 await delete_lock(self._state.tree.session, mount)
+            await forget_holder(self._state.tree.session, mount)

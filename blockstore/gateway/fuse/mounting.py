@@ -140,11 +140,39 @@ def unmount(directory: Path, *, lazily: bool = False) -> None:
 
 def is_tree_mounted(directory: Path) -> bool:
     """Return True if a file tree is mounted on `directory`, even if its process has died."""
+    return bool(read_tree_device(directory))
+
+
+def read_tree_device(directory: Path) -> str:
+    """Return MAJOR:MINOR of the file tree that is mounted on `directory`, or "" if there is none."""
     mounts = read_mounts()
     for resolve in (os.path.abspath, os.path.realpath):  # realpath may block on the mount's process
-        if mounts.get(resolve(directory), MountEntry()).type == TYPE:
-            return True
-    return False
+        if (entry := mounts.get(resolve(directory), MountEntry())).type == TYPE:
+            return entry.device
+    return ""
+
+
+def is_device_alive(device: str) -> bool:
+    """Return True if sysfs shows that a mount in any namespace, or an open file, keeps MAJOR:MINOR alive."""
+    return os.path.exists(f"/sys/class/bdi/{device}")
+
+
+def read_mount_points(device: str) -> Iterator[tuple[int, str]]:
+    """Yield the mount points of a tree's device in the mount namespaces of all visible processes.
+
+    Each comes with the lowest process ID in its namespace, or with 0 in the namespace of this process.
+    """
+    seen: set[str] = set()
+    for pid in (0, *sorted(int(name) for name in os.listdir("/proc") if name.isdecimal())):
+        process = str(pid or "self")
+        with suppress(OSError):  # the process has exited or is hidden
+            with open(f"/proc/{process}/mountinfo", errors="replace") as table:
+                first_mount = table.readline()  # unlike ns/mnt, every user can read this identity
+            if first_mount not in seen:
+                for mount_point, entry in _read_mount_table(process):
+                    if (entry.device, entry.type) == (device, TYPE):
+                        yield pid, mount_point
+                seen.add(first_mount)
 
 
 def read_mounts() -> dict[str, MountEntry]:
@@ -152,12 +180,12 @@ def read_mounts() -> dict[str, MountEntry]:
     return dict(_read_mount_table())
 
 
-def _read_mount_table() -> Iterator[tuple[str, MountEntry]]:
-    for line in Path("/proc/self/mountinfo").read_bytes().splitlines():
-        fields = line.split()
+def _read_mount_table(process: str = "self") -> Iterator[tuple[str, MountEntry]]:
+    for line in Path(f"/proc/{process}/mountinfo").read_bytes().split(b"\n")[:-1]:
+        fields = line.split(b" ")
         mount_point = re.sub(rb"\\(\d{3})", lambda match: bytes([int(match[1], 8)]), fields[4])
         options = frozenset(os.fsdecode(fields[5] + b"," + fields[-1]).split(","))
-        file_system = fields[fields.index(b"-") + 1].decode()
+        file_system = os.fsdecode(fields[fields.index(b"-") + 1])
         yield os.fsdecode(mount_point), MountEntry(fields[2].decode(), file_system, options)
 
 

@@ -25,7 +25,13 @@ from blockstore.formatting import escape_name
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS
 from blockstore.gateway.fuse.mount_options import FLAGS, READ_ONLY, REMOUNT, parse_flags
 from blockstore.gateway.fuse.mount_sync import sync_mount
-from blockstore.gateway.fuse.mounting import is_tree_mounted, remount, unmount
+from blockstore.gateway.fuse.mounting import (
+    is_device_alive,
+    read_mount_points,
+    read_tree_device,
+    remount,
+    unmount,
+)
 from blockstore.gateway.fuse.server import changes_lost, serve
 from blockstore.gateway.fuse.system_log import SystemLogHandler
 from blockstore_cli.files.transfers import open_async_store
@@ -370,9 +376,11 @@ async def _open_snapshot(tree: aio.FileTree, text: str) -> aio.FileTree:
 def umount(directory: Path, lazy: bool) -> None:
     """Unmount a file tree.
 
-    This also works if the mount process was killed.
+    This also works if the mount process was killed. The command warns if a bind mount, another mount
+    namespace or an open file keeps the mount process running.
     """
-    if not is_tree_mounted(directory):
+    device = read_tree_device(directory)
+    if not device:
         raise InvalidRequest(f"No file tree is mounted on {escape_name(str(directory))}.")
     sync_error = 0 if lazy else sync_mount(directory, lambda: print_notice("Still storing changes..."))
     has_lost_changes = sync_error in (errno.EIO, errno.ENOSPC)
@@ -389,6 +397,7 @@ def umount(directory: Path, lazy: bool) -> None:
             f"{escape_name(str(directory))} is in use.",
             "Stop the processes that use it (`fuser -vm DIRECTORY` lists them), or pass --lazy.",
         ) from error
+    is_in_use = sync_error not in (errno.ENOTCONN, errno.ECONNABORTED) and _warn_if_in_use(device)
     if has_lost_changes:
         cause = (
             "the store or the quota is full"
@@ -401,4 +410,27 @@ def umount(directory: Path, lazy: bool) -> None:
         )
     if sync_error == errno.ETIMEDOUT:
         print_notice("The mount did not respond. With --stored-by-fsync, it may still be storing changes.")
-    print_result({"directory": str(directory), "mounted": False}, f"Unmounted {escape_name(str(directory))}.")
+    report, text = (
+        {"directory": str(directory), "mounted": False},
+        f"Unmounted {escape_name(str(directory))}.",
+    )
+    print_result(report | {"still_in_use": True} if is_in_use else report, text)
+
+
+def _warn_if_in_use(device: str) -> bool:
+    """Print a warning and return True if the file system has outlasted its unmount."""
+    is_alive = is_device_alive(device)
+    users = [
+        f"the mount on {escape_name(path)}"
+        + (f" in the mount namespace of process {pid} (`nsenter -m -t {pid}` enters it)" if pid else "")
+        for pid, path in read_mount_points(device)
+    ]
+    if not users and not is_alive:
+        return False
+    print_notice(
+        "Warning: The tree is still in use. Its mount process keeps running, and a writable mount keeps its "
+        "lock, until the following are gone:"
+    )
+    for user in users or ["open files, or mounts in namespaces that are not visible from here"]:
+        print_notice(f"  {user}")
+    return True

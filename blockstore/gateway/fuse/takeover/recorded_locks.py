@@ -32,6 +32,7 @@ from blockstore.gateway.fuse.takeover.state_dir import TakeoverLog
 from blockstore.models.tree import MOUNTS
 from blockstore.models.tree_rules import TreeTransaction
 from blockstore.trees.locks import END_OF_FILE, LOCK, OWNER, HeldLock, lock_prefix
+from blockstore.trees.mount_holders import record_holder
 from blockstore.trees.range_locks import RangeLock
 from blockstore.trees.storage import try_commit
 
@@ -83,6 +84,7 @@ class RecordedMountLock(MountLock):
             change.values[lock.key] = OWNER.pack(lock.owner)
             if await try_commit(tree.session, change, TIMEOUT_SECONDS):
                 self._use_lock(lock)
+                await record_holder(tree.session, lock)
                 return
             for number in (lock.holder, *record.key):
                 self._records.remove(MountLockRecord, number)
