@@ -17,6 +17,7 @@ from dataclasses import dataclass, replace
 from itertools import islice
 
 from blockstore.codec.messages import Placement
+from blockstore.config import CHUNK_BYTES_MAX
 from blockstore.ids import ChunkId, DiskId, NodeId
 from blockstore.placement.balance import (
     SPREAD_MAX,
@@ -27,12 +28,15 @@ from blockstore.placement.balance import (
     mean_utilization,
 )
 from blockstore.placement.topology import TopologyDisk
+from blockstore.volume.chunks.entry import JOURNAL, RUN, ChunkEntry
 from blockstore.volume.chunks.indexes import ChunkGroup, interleave_chunks
 from blockstore.volume.chunks.repair import RepairTask
 from blockstore.volume.chunks.table import ChunkTable
 
 REBALANCE_TASKS_MAX = 1_000
 """Limit for the fragments that one round examines, and thus for its moves."""
+RUN_SHARE_MIN = 1 / 64
+"""The fraction of a full chunk from which a chunk of the index moves."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +115,8 @@ class RebalanceRound:
         """Return the move of a fragment to the emptiest disk that can take it, and that disk, or None."""
         entry, disk = self._table.find(chunk), source.disk_info.disk
         assert entry is not None
+        if _may_result_from_moves(entry):
+            return None
         for target in self._reachable(entry.placement, source, disks):
             if source.utilization - target.utilization <= SPREAD_MAX:
                 break
@@ -182,6 +188,13 @@ def plan_round(
         by_class.setdefault(load.disk_info.disk_class, {})[disk] = load
     rounds = (RebalanceRound(table, disks, members, local_disks, rng) for members in by_class.values())
     return max(rounds, key=lambda planned: (len(planned.moves), planned.is_possible))
+
+
+def _may_result_from_moves(entry: ChunkEntry) -> bool:
+    """Return True for a chunk that recording a move can create, so that moving it might never end."""
+    if entry.purpose == JOURNAL:
+        return entry.live_bytes <= 0
+    return entry.purpose == RUN and entry.length < RUN_SHARE_MIN * CHUNK_BYTES_MAX
 
 
 def _take_share(moves: list[Move], source: DiskLoad, volume_bytes: int, rng: random.Random) -> Iterator[Move]:

@@ -133,3 +133,14 @@ def test_move_is_dropped_once_other_volumes_have_filled_the_target() -> None:
     assert planned.find_targets(planned.moves[0], cluster.disks, loads).keys() == {4}
     loads[DiskId(4)] = DiskLoad(cluster.disks[DiskId(4)], 800 * MiB)
     assert not planned.find_targets(planned.moves[0], cluster.disks, loads)
+
+
+@pytest.mark.parametrize(
+    ("purpose", "length", "live_bytes", "moves"),
+    [("journal", 400, 0, False), ("journal", 400, 100, True), ("run", 400, 0, False), ("run", MiB, 0, True)],
+)
+def test_rebalancing_does_not_chase_its_own_records(purpose, length, live_bytes, moves) -> None:
+    cluster = Cluster(((1, 1_100), (2, 2_000), (3, 2_000)), k=2)
+    entry = ChunkEntry(Placement(1, 1, (1, 2)), 64 * MiB, purpose, SessionId(1), length, live_bytes)
+    cluster.tables[0].open_chunk(chunk(N_CHUNKS), entry)
+    assert cluster.plan()[0].is_possible == moves
