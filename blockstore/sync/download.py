@@ -24,7 +24,7 @@ from typing import NamedTuple, Protocol
 
 from blockstore.client.stable_file import READ_ATTEMPTS_MAX
 from blockstore.devices.sparse_file import copy_from_tree
-from blockstore.errors import BlockStoreError, Corrupt, FileChanged
+from blockstore.errors import BlockStoreError, Corrupt, FileChanged, NotFound
 from blockstore.sync.entry_filter import EntryFilter
 from blockstore.sync.file_permissions import open_private, read_stale_acls, remove_stale_acls
 from blockstore.sync.filter_rules import INCLUDE_ALL, PathFilter
@@ -150,7 +150,6 @@ class _TreeDownload:
         self._on_progress, self._on_skipped = on_progress, on_left_out
         self._temp_name = "" if replaces else TEMP_NAME
         self._hard_link_paths: dict[int, str] = {}  # The first copied path of each hard-linked inode.
-        self._has_missed_entries = False
         self.n_names = self.n_bytes = 0
 
     def _advance(self, n_names: int, n_bytes: int) -> None:
@@ -188,8 +187,11 @@ class _TreeDownload:
                 else:
                     self._copy(entry, child_target, small)
         small.finish()
-        if is_top and self._has_missed_entries and self._tree.stat(path).st_ino != status.st_ino:
-            raise FileNotFoundError(errno.ENOENT, "was replaced during the copy", path)
+        if entries and not self._is_at(path, status):  # The copy may be partial, or mix two directories.
+            error = FileNotFoundError(errno.ENOENT, "was renamed or removed during the copy", path)
+            if is_top:
+                raise error
+            self._on_skipped(path, OSError(errno.ESTALE, error.strerror, path))
         if self._target_existed and not self._replaces:
             _check_no_extra_entries(into, {UNFINISHED_NAME, *(entry.name for entry in entries)})
         if is_top:  # The top directory is finished last.
@@ -197,6 +199,14 @@ class _TreeDownload:
                 os.unlink(os.path.join(into, UNFINISHED_NAME))
         if not (self._replaces and self._filter.is_only_ancestor(path)):
             set_local_attributes(path, status, xattrs, self._on_skipped, into)
+
+    def _is_at(self, path: str, status: os.stat_result) -> bool:
+        try:
+            return self._tree.stat(path).st_ino == status.st_ino
+        except NotFound:
+            raise
+        except (FileNotFoundError, NotADirectoryError):
+            return False
 
     @contextmanager
     def _skip_on_error(self, path: str) -> Generator[None]:
@@ -206,7 +216,6 @@ class _TreeDownload:
         except FileNotFoundError as error:
             if error.filename != path:
                 raise
-            self._has_missed_entries = True
         except (Corrupt, OSError) as error:
             if not is_per_file_error(error):
                 raise

@@ -15,8 +15,9 @@ from dataclasses import replace
 
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import Entry, ListKeys
+from blockstore.errors import NotFound
 from blockstore.models.tree import Inode, decode_inode, directory_prefix
-from blockstore.models.tree_rules import TreeTransaction, refuse
+from blockstore.models.tree_rules import ResolvedPath, TreeTransaction, refuse
 from blockstore.trees.context import TreeContext, resolve_existing, walk_path
 from blockstore.trees.namespace import remove_directory, unlink
 from blockstore.trees.storage import try_commit, wait_for_mounts
@@ -49,7 +50,7 @@ async def _remove_tree(tree: TreeContext, path: str, on_removed: OnRemoved, time
         refuse(errno.ENOENT, path)
     if not spot.inode.is_directory:
         refuse(errno.ENOTDIR, path)
-    await _empty(tree, path, spot.inode, on_removed, timeout)
+    await _empty(tree, path, spot, on_removed, timeout)
     if not spot.name:
         return  # The root is never removed.
     for _ in range(PASSES_MAX):
@@ -58,7 +59,7 @@ async def _remove_tree(tree: TreeContext, path: str, on_removed: OnRemoved, time
         except OSError as error:
             if error.errno != errno.ENOTEMPTY:
                 raise
-            await _empty(tree, path, spot.inode, on_removed, timeout)
+            await _empty(tree, path, spot, on_removed, timeout)
             continue
         on_removed(1)
         return
@@ -66,10 +67,11 @@ async def _remove_tree(tree: TreeContext, path: str, on_removed: OnRemoved, time
 
 
 async def _empty(
-    tree: TreeContext, path: str, folder: Inode, on_removed: OnRemoved, timeout: TimeLimit
+    tree: TreeContext, path: str, folder: ResolvedPath, on_removed: OnRemoved, timeout: TimeLimit
 ) -> None:
     """Recursively remove the contents of a directory, deleting plain files in batches."""
-    prefix, start = directory_prefix(folder.ino), b""
+    assert folder.inode is not None
+    prefix, start = directory_prefix(folder.inode.ino), b""
     while True:
         op = ListKeys(prefix=prefix, start=start, limit=ENTRIES_PER_REQUEST)
         page = await tree.session.fetch_page(op, timeout)
@@ -79,7 +81,11 @@ async def _empty(
             child_path = f"{path.rstrip('/')}/{name}"
             inode = decode_inode(entry.meta, child_path)
             if inode.is_directory:
-                await _remove_tree(tree, child_path, on_removed, timeout)
+                try:
+                    await _remove_tree(tree, child_path, on_removed, timeout)
+                except FileNotFoundError as error:  # Another client has renamed or removed it.
+                    if isinstance(error, NotFound):
+                        raise
             elif (
                 tree.who.uid  # Permissions must be checked for each entry.
                 or inode.is_elsewhere
@@ -110,11 +116,15 @@ async def _remove_entry(tree: TreeContext, path: str, on_removed: OnRemoved, tim
 
 
 async def _remove_plain(
-    tree: TreeContext, folder: Inode, files: Sequence[tuple[Entry, Inode]], timeout: TimeLimit
+    tree: TreeContext, folder: ResolvedPath, files: Sequence[tuple[Entry, Inode]], timeout: TimeLimit
 ) -> bool:
     """Remove small files with a single link in one commit. Return False after a conflict."""
+    assert folder.inode is not None
     change = TreeTransaction(bounds=tree.names.guards())
+    change.rely_on(folder)  # A directory that has been renamed keeps its remaining files.
+    if folder.name:
+        change.conditions[folder.key] = folder.entry
     for entry, _ in files:
         change.drop(entry.key, entry.sequence)
-    change.touch(folder.ino, time.time_ns(), -len(files))
+    change.touch(folder.inode.ino, time.time_ns(), -len(files))
     return await try_commit(tree.session, change, timeout)

@@ -8,7 +8,8 @@ import pytest
 
 import blockstore
 from blockstore.errors import NotFound
-from blockstore.trees import metadata
+from blockstore.trees import metadata, removal
+from blockstore.trees.namespace import rename
 from blockstore.trees.removal import remove_path
 from tests.support.command_line import command
 from tests.support.embedded_store import directory, select_store, store
@@ -146,3 +147,23 @@ def test_directory_that_is_removed_after_its_lookup_is_not_listed_as_empty(tree,
     monkeypatch.setattr(metadata, "resolve_existing", resolve_and_remove)
     with pytest.raises(FileNotFoundError):
         tree.listdir("/d/b")
+
+
+@pytest.mark.parametrize("source", ["/d", "/d/b"])
+def test_download_reports_a_directory_that_was_exchanged(tree, before_listing, tmp_path, source) -> None:
+    before_listing("/d/b", lambda: tree.exchange("/d/a", "/d/b"))
+    with pytest.raises(OSError, match="renamed or removed"):
+        tree.copy_out(source, tmp_path / "out")
+
+
+def test_removal_spares_a_renamed_directory_and_continues(tree, monkeypatch) -> None:
+    remove_plain = removal._remove_plain
+
+    async def rename_first(context, folder, *arguments):
+        if folder.name == b"b":
+            await rename(context, "/d/b", "/kept", 30, replace=False)
+        return await remove_plain(context, folder, *arguments)
+
+    monkeypatch.setattr(removal, "_remove_plain", rename_first)
+    tree.rmtree("/d")
+    assert (tree.listdir("/"), tree.read("/kept/f")) == (["kept"], b"data")
