@@ -191,10 +191,10 @@ class FuseConnection:
         except OSError as error:
             # The request may no longer be pending. After unmounting, newer kernels reject notifications as
             # invalid.
-            if error.errno not in (errno.ENOENT, errno.ENODEV) and not self._has_ended():
+            if error.errno not in (errno.ENOENT, errno.ENODEV) and not self.has_ended():
                 raise
 
-    def _has_ended(self) -> bool:
+    def has_ended(self) -> bool:
         """Return True if the kernel has ended the FUSE connection."""
         poll = select.poll()
         poll.register(self._file, select.POLLERR)

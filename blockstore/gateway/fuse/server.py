@@ -178,9 +178,10 @@ async def serve(
                         with suppress(OSError, BlockStoreError):  # the final flush retries
                             await background.flush_all()
                         await mounted.access.batches.drain()
-                        if await trio.to_thread.run_sync(own_mount.try_unmount, abandon_on_cancel=True):
+                        await trio.to_thread.run_sync(own_mount.try_unmount, abandon_on_cancel=True)
+                        if connection.has_ended():
                             return  # shutdown has begun; ignore further signals
-                        on_busy()  # it is in use, possibly after a lazy unmount
+                        on_busy()  # it is in use, possibly in another namespace or after a lazy unmount
 
                 nursery.start_soon(heed)
                 start_background_tasks(nursery, mounted, background, snapshot)

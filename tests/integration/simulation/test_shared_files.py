@@ -50,7 +50,7 @@ async def delay_reports(kernel, monkeypatch) -> None:
     request = type(kernel.session).request
 
     async def delayed(session, op, *arguments):
-        if session is kernel.session and isinstance(op, Watch) and op != Watch(op.since):
+        if session is kernel.session and isinstance(op, Watch) and op.seconds:
             await trio.sleep_forever()
         return await request(session, op, *arguments)
 

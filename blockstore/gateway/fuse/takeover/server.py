@@ -157,7 +157,7 @@ class RecordedConnection(FuseConnection):
         self._entry_notifier.suspend()
         self._page_notifier.suspend()
         await self._store_everything()
-        self.has_handed_over = not self._has_ended()
+        self.has_handed_over = not self.has_ended()
 
     @property
     def _is_notifying(self) -> bool:
