@@ -21,8 +21,8 @@ The health check asks for more disks at 0.15, where flattening is still allowed.
 """
 FREE_BYTES_MIN = 4 * CHUNK_BYTES_MAX
 """Minimum free space on a small disk, for the next chunks of active volumes."""
-OPENED_BYTES = 3 * CHUNK_BYTES_MAX
-"""Space for the chunks that flattening opens: one each for values, the index and merging."""
+OPENED_BYTES = 3 * CHUNK_BYTES_MAX // 4
+"""Space for the chunks that flattening opens on a short disk: one each for values, the index and merging."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -82,6 +82,6 @@ class OwnerContext:
             )
         if self.state.lacks_merge_permit:
             error.with_remedy(
-                "To reclaim this device's overwritten data, open it for writing with release 0.5.0 or later."
+                "To reclaim this device's overwritten data, upgrade its writer to 0.5.0 and open it again."
             )
         return error

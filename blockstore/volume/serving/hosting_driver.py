@@ -574,7 +574,7 @@ class VolumeHost:
                 owned.refusal = _first_of(errors)
                 log.error("owner_cannot_read volume=%d why=%s", volume, owned.refusal)
             except* BlockStoreError as errors:
-                log.error("owner_failed volume=%d why=%s", volume, errors.exceptions)
+                log.error("owner_failed volume=%d why=%s", volume, _first_of(errors))
             self._release_calls(owned)
             if owned.refusal is not None:
                 return  # Until reassignment or an upgrade of this node.

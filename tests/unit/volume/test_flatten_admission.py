@@ -47,6 +47,10 @@ def test_small_disk_reserves_space_for_several_chunks() -> None:
     assert FREE_BYTES_MIN >= 2 * CHUNK_BYTES_MAX
 
 
+def test_clone_is_flattened_up_to_the_usable_share_of_the_smallest_disk() -> None:
+    assert has_space_to_flatten([DiskHeadroom(2 * GiB, 2 * GiB // 5 + 40 * MiB)], ONE, 40 * MiB)
+
+
 def test_clones_copy_in_request_order() -> None:
     turns, a, b, c = FlattenQueue(), VolumeId(3), VolumeId(1), VolumeId(2)
     assert [turns.try_acquire(volume) for volume in (a, b, c, a)] == [True, False, False, True]
