@@ -18,7 +18,6 @@ from blockstore.errors import BlockStoreError, Unavailable, in_use
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS
 from blockstore.gateway.fuse.state import MountState
 from blockstore.models.tree import MOUNTS
-from blockstore.models.tree_rules import refuse
 from blockstore.trees.context import allocate_number
 from blockstore.trees.locks import (
     ALWAYS,
@@ -100,7 +99,7 @@ class MountLock:
                 self._state.tree.name,
                 "This mount lost its exclusive lock on the tree. Close all its files to write again.",
             )
-        refuse(errno.EIO)
+        raise OSError(errno.EIO, "The mount has lost its exclusive lock on the tree.")
 
     async def _new_lock(self) -> HeldLock:
         tree = self._state.tree

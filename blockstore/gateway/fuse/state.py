@@ -173,6 +173,13 @@ class MountState:
         # A successor cannot invalidate what it does not know to be cached.
         return FOREVER_SECONDS if self.export is None else EXPORTED_ALONE_SECONDS
 
+    def may_have_moved(self, parent: FuseNode, name: bytes, inode: Inode) -> bool:
+        """Return True for a directory whose entry may be outdated. A reply would make Linux move it back."""
+        is_live_directory = inode.is_directory and not parent.access.at
+        return is_live_directory and not self.access.find_confirmed_entry(
+            entry_key(parent.ino, name), inode.ino
+        )
+
     def grant_name(self, parent: FuseNode, name: bytes, inode: Inode, thread: int | None = None) -> float:
         """Return how long the kernel may cache a name beyond `seconds`. The reply must follow without a wait.
 
@@ -181,8 +188,7 @@ class MountState:
         if not inode.is_directory or self.seconds(parent.access) or not self.caches_names:
             return 0
         key, access = entry_key(parent.ino, name), self.access
-        entry = access.find_cached_inode(key)  # a response that a report has overtaken is not cached
-        if entry is None or entry.inode.ino != inode.ino or access.is_in_doubt(key):
+        if (entry := access.find_confirmed_entry(key, inode.ino)) is None:
             return 0
         version = entry.sequence if entry.sequence < FIRST_PROVISIONAL else 0
         return self.kernel_names.grant(

@@ -14,7 +14,7 @@ import fcntl
 import os
 import struct
 from collections.abc import Callable, Generator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -125,12 +125,11 @@ def is_holder_starting(directory: Path) -> bool:
 @contextmanager
 def announce_mount(directory: Path, volume: int) -> Generator[None]:
     """Show later holders of the lock that this process caches the names of a tree."""
-    fd = _open(directory, os.O_RDONLY)
-    try:
-        _request_byte_lock(fd, _MOUNTS_OFFSET + volume, "F_OFD_SETLK", fcntl.F_RDLCK)
+    with ExitStack() as stack:
+        with suppress(NotFound):  # A read-only copy may lack the file.
+            stack.callback(os.close, fd := _open(directory, os.O_RDONLY))
+            _request_byte_lock(fd, _MOUNTS_OFFSET + volume, "F_OFD_SETLK", fcntl.F_RDLCK)
         yield
-    finally:
-        os.close(fd)
 
 
 def is_mount_announced(directory: Path, volume: int) -> bool:

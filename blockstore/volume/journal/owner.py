@@ -106,8 +106,8 @@ class OwnerCore:
         self._purge_from: bytes | None = None
         self.may_be_versioned = state.versioning is not None
         """Whether versioning may be enabled by the time at which a record that is queued now is applied."""
-        self.on_applied: Callable[[int, JournalRecord], None] | None = None
-        """Called with the sequence and the record after each record is applied."""
+        self.on_applied: Callable[[int, JournalRecord, Result | None], None] | None = None
+        """Called with the sequence, the record and its result after each record is applied."""
         first = EpochRecord(epoch, wall) if promise == NO_PROMISE else MarkedEpochRecord(epoch, wall, promise)
         journal.add(first, None, None)
 
@@ -179,7 +179,7 @@ class OwnerCore:
             at = batch.value_offsets[i]
             result = apply(record, sequences[i], chunk, offset + at)
             if self.on_applied is not None:
-                self.on_applied(sequences[i], record)
+                self.on_applied(sequences[i], record, result)
             for size in inline_sizes(record) or ():
                 start = at - HEADER_BYTES
                 keep(chunk, offset + at, batch.body[start : start + size])

@@ -12,12 +12,13 @@ from functools import partial
 
 import trio
 
-from blockstore.codec.files.journal_record import JournalRecord, RoleRecord
+from blockstore.codec.files.journal_record import ChangeRecord, JournalRecord, RoleRecord
 from blockstore.codec.files.run_file import Result
 from blockstore.codec.messages import (
     FIRST_VISIBLE_KEY,
     AwaitCaches,
     CachesState,
+    Failed,
     UnconfirmedWrite,
     VolumeCall,
     Watch,
@@ -90,16 +91,21 @@ class WatchDriver:
         self._awaiting.append((deadline, call, sequence, call.message.request.session))
         self._wakeup.set()
 
-    def _note(self, state: VolumeState, sequence: int, record: JournalRecord) -> None:
+    def _note(self, state: VolumeState, sequence: int, record: JournalRecord, result: Result | None) -> None:
         """Log the visible keys that a record changed and wake the waiting watches."""
-        if self._change_log is None:
+        if self._change_log is None or isinstance(result, Failed):
             return
         if isinstance(record, RoleRecord):
             if state.changed > self._change_log.sequence or record.step == "follow":
                 self._change_log = KeyChangeLog(state.changed)  # Publishing may have changed any key.
                 self._wakeup.set()
         elif isinstance(record, CHANGES) and state.changed == sequence:
-            visible_keys = [key for key in keys_of(record) if key >= FIRST_VISIBLE_KEY]
+            keys = (
+                [each.key for each in record.mutations]
+                if isinstance(record, ChangeRecord)
+                else keys_of(record)
+            )
+            visible_keys = [key for key in keys if key >= FIRST_VISIBLE_KEY]
             if not visible_keys:
                 return
             self._change_log.note(sequence, visible_keys, record.request.session)

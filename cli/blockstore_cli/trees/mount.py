@@ -39,6 +39,8 @@ from blockstore_cli.output import print_line, print_notice, print_result
 from blockstore_cli.settings import CliSettings, LocalCommand, StoreCommand, example, settings
 from blockstore_cli.timestamps import check_unambiguous, parse_times
 
+SYSTEM_LOG = SystemLogHandler("blockstore-mount")
+
 
 class MountPoint(click.Path):
     """A path argument that is not checked, because `stat` would hang on a mount whose store is gone."""
@@ -290,6 +292,8 @@ async def _serve_descriptor(
 
     check_descriptor(file)
     os.set_inheritable(file, False)
+    if options.detached and read_token(file):  # A successor reports losses before it is ready.
+        logging.getLogger("blockstore").addHandler(SYSTEM_LOG)
     if is_supervised:
         terminate_when_closed(0)
     async with AsyncExitStack() as stack:
@@ -335,7 +339,7 @@ def _detach() -> None:
 
 def _discard_output() -> None:
     """Close standard output and standard error, and log to the system log instead."""
-    logging.getLogger("blockstore").addHandler(SystemLogHandler("blockstore-mount"))
+    logging.getLogger("blockstore").addHandler(SYSTEM_LOG)
     devnull = os.open(os.devnull, os.O_WRONLY)
     os.dup2(devnull, 1)
     os.dup2(devnull, 2)

@@ -8,9 +8,15 @@ import stat
 import pytest
 import trio
 
+from blockstore.api.internal import context_of
 from blockstore.client.session import VolumeSession
 from blockstore.codec.messages import AwaitCaches, ChangeKeys, LookupMany
 from blockstore.gateway.fuse import name_expiry
+from blockstore.gateway.fuse import protocol as p
+from blockstore.gateway.fuse.protocol import FuseOp
+from blockstore.models.tree import entry_key
+from blockstore.models.tree_rules import TreeTransaction
+from blockstore.trees.storage import try_commit
 from tests.support.seeds import seeds
 from tests.support.simulation.dentries import RUNNABLE, CachingKernel
 from tests.support.simulation.scenario import run
@@ -142,7 +148,8 @@ def test_response_that_a_report_has_overtaken_is_not_cached(monkeypatch) -> None
     with_kernels(work, 1)
 
 
-def test_pending_directory_that_was_stored_and_renamed_is_not_resolved(monkeypatch) -> None:
+@pytest.mark.parametrize("seconds", [0, 5])
+def test_pending_directory_that_was_stored_and_renamed_is_not_resolved(monkeypatch, seconds) -> None:
     async def work(case, tree, kernel) -> None:
         for name in "uvwx":  # takes the directory's lease
             await kernel.symlink("a", name)
@@ -151,9 +158,37 @@ def test_pending_directory_that_was_stored_and_renamed_is_not_resolved(monkeypat
         assert await seconds_of((kernel.mkdir, "new")) < 0.1
         await trio.sleep(0.2)
         await tree.rename("new", "a/moved")
+        delay_responses(monkeypatch, kernel, LookupMany, 1)
+        await trio.sleep(seconds)  # until the batch's directories are being fetched
         assert not await kernel.resolve("new")
 
     with_kernels(work, 1, stored_by_fsync=True)
+
+
+def test_conditions_and_refused_changes_expire_nothing() -> None:
+    async def work(case, tree, kernel) -> None:
+        await kernel.resolve("a")
+        await tree.write("a/file", b"")
+        refused = TreeTransaction()
+        refused.drop(entry_key(1, b"a"), expected=1)
+        assert not await try_commit(context_of(tree).session, refused, 30)
+        await trio.sleep(0.1)
+        assert kernel.is_cached("a")
+
+    with_kernels(work, 1)
+
+
+def test_outdated_listing_does_not_link_a_directory_to_its_old_name() -> None:
+    async def work(case, tree, kernel) -> None:
+        async def list_node(position) -> int:
+            reply = await kernel.request(FuseOp.READDIRPLUS, p.READ_IN.pack(1, position, 160, 0, 0, 0, 0))
+            return p.ENTRY_OUT.unpack_from(reply)[0]
+
+        assert await list_node(2)
+        await tree.rename("b", "c")
+        assert not await list_node(3)
+
+    with_kernels(work, 1)
 
 
 def test_mounts_that_rename_in_one_directory_block_each_other_only_once() -> None:

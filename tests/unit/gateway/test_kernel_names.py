@@ -3,6 +3,8 @@ from __future__ import annotations
 import subprocess
 import threading
 
+import pytest
+
 from blockstore.gateway.fuse.cache import kernel_names
 from blockstore.gateway.fuse.cache.kernel_names import KernelNames
 from blockstore.gateway.fuse.name_expiry import has_continued
@@ -37,9 +39,11 @@ def test_thread_in_another_pid_namespace_is_given_the_full_delay() -> None:
     assert names.take_expirable(1.25, only_changed=False)
 
 
-def test_old_kernel_is_not_notified_of_names_that_may_be_right() -> None:
+@pytest.mark.parametrize("changed", [None, [(A, 20)]])
+def test_old_kernel_is_not_notified_of_names_that_may_be_right(changed) -> None:
     names = with_name()
-    names.on_report(None, 20, 0.5)
+    names.are_reports_exact = changed is None
+    names.on_report(changed, 20, 0.5)
     assert not names.take_expirable(0.5, only_changed=True)
     assert names.find_confirmed(0.5) == 10
     assert not names.take_expirable(2, only_changed=True)
@@ -58,7 +62,7 @@ def test_reports_that_overtake_an_own_commit_are_judged_after_it() -> None:
         names = with_name()
         with names.changing(A, B) as own:
             names.on_report([(A, 12), (B, last)], 13, 0.5)
-            assert names.find_confirmed(0.5) == 10
+            assert (names.find_confirmed(0.5), names.find_confirmed(2)) == (10, 13)
             names.on_committed(own, 12, {A: 7, B: 0}, {A: B})
             assert names.find_confirmed(0.5) == confirmed
             assert names.grant(B, 7, 12, None, 0.5, 1.5) == 0

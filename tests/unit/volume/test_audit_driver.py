@@ -140,7 +140,9 @@ async def test_the_journal_has_no_stamp_below_level_5(tmp_path: Path, monkeypatc
         bucket = await harness.store.create_bucket("b")
         await bucket.snapshot("s")
         written = []
-        harness.node.host.find_service(VOLUME).core.on_applied = lambda _, record: written.append(record)
+        harness.node.host.find_service(VOLUME).core.on_applied = lambda _, record, result: written.append(
+            record
+        )
         monkeypatch.setattr(harness.node.control.views, "common_level", lambda: 4)
         await bucket.delete_snapshot("s")
         assert SnapshotDeleteRecord in map(type, written)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
@@ -25,7 +25,7 @@ from blockstore.gateway.fuse.cache.batch_conflicts import (
     format_path,
     resolve_conflict,
 )
-from blockstore.gateway.fuse.cache.inodes import VersionedInode
+from blockstore.gateway.fuse.cache.inodes import InodeCache, VersionedInode
 from blockstore.gateway.fuse.cache.pending_changes import OUTDATED, PendingChanges, is_directory_key
 from blockstore.models.tree import inode_key
 from blockstore.models.tree_rules import TreeTransaction
@@ -48,7 +48,7 @@ class BatchDriver:
         commit: Callable[[TreeTransaction], Awaitable[int]],
         fetch: Callable[[Sequence[bytes]], Awaitable[list[VersionedInode | None]]],
         has_lock: Callable[[], Awaitable[bool]],
-        directory_entries: Mapping[int, bytes],
+        cache: InodeCache,
     ) -> None:
         """Create the driver.
 
@@ -56,10 +56,10 @@ class BatchDriver:
             commit: Commits a batch, and returns its sequence or 0 for a conflict.
             fetch: Fetches stored inodes.
             has_lock: Asks the owner whether the mount still has its lock.
-            directory_entries: The known entry keys of directories by inode number.
+            cache: The mount's inode cache.
         """
         self._commit, self._fetch = commit, fetch
-        self._has_lock, self._directory_entries = has_lock, directory_entries
+        self._has_lock, self._cache = has_lock, cache
         self._skipped_keys: BoundedDict[bytes, None] = BoundedDict(SKIPPED_KEYS_MAX)
         self.n_skipped = 0
         """The number of skipped changes that no fsync has reported yet."""
@@ -141,7 +141,11 @@ class BatchDriver:
             async with self._sending:
                 if self.pending.n_finished < n_finished:
                     with trio.CancelScope(shield=True):  # the outcome of a batch must be known
-                        await self._store_batch()
+                        load = self._cache.begin()  # collects the reports that the pending entries hide
+                        try:
+                            await self._store_batch()
+                        finally:
+                            self._cache.end(load)
 
     async def _store_batch(self) -> None:
         """Send the next batch and record its outcome."""
@@ -198,7 +202,7 @@ class BatchDriver:
             for key, seen in self.pending.inodes.items()
             if seen is not None and seen.inode.is_directory and not is_directory_key(key)
         }
-        return {**self._directory_entries, **pending}
+        return {**self._cache.directory_entries, **pending}
 
     async def _fetch_directories(self, batch: TreeTransaction) -> dict[bytes, VersionedInode]:
         """Fetch the directories that a batch has updated, so that they show other clients' changes too."""

@@ -64,8 +64,11 @@ class InodeCache:
         return self._seen.get(key)
 
     def may_have_changed(self, key: bytes, now: float) -> bool:
-        """Return True unless the reports show that the key has not changed during any request in flight."""
-        return now > self.trusted_until or any(load.is_void or key in load.changed for load in self._loads)
+        """Return True if another client may have changed the key during a request that is in flight."""
+        return now > self.trusted_until or any(
+            load.is_void or (key in load.changed and not self.is_own(load.changed[key]))
+            for load in self._loads
+        )
 
     def __contains__(self, key: bytes) -> bool:
         return key in self._seen

@@ -42,6 +42,7 @@ class OwnNameChange:
     """A rename or removal by this mount. Until its commit, reports cannot be told from those of others."""
 
     keys: tuple[bytes, ...]
+    until: float  # When the kernel's names for these keys have timed out.
     is_pending: bool = True
     reports: list[tuple[bytes, int, int]] = field(default_factory=list[tuple[bytes, int, int]])
 
@@ -51,6 +52,8 @@ class KernelNames:
         """`is_own` tells whether this mount made the change with a sequence."""
         self.sequence = 0
         """The sequence of the last report."""
+        self.are_reports_exact = True
+        """False while an owner may also report the keys of conditions and of refused changes."""
         self.replies: dict[int, KernelName] = {}
         """The name that each thread was given in reply to its last request."""
         self.on_work: Callable[[], None] = lambda: None
@@ -117,7 +120,7 @@ class KernelNames:
         if not name.version and self._is_own(last):  # Its batch has been stored.
             name.version = last
         else:
-            name.is_changed |= last != UNKNOWN_CHANGE
+            name.is_changed |= self.are_reports_exact and last != UNKNOWN_CHANGE
             self._outdated[key] = min(since, self._outdated.get(key, since))
             self.on_work()
 
@@ -131,7 +134,8 @@ class KernelNames:
     @contextmanager
     def changing(self, *keys: bytes) -> Generator[OwnNameChange]:
         """Grant none of these names while the mount handles a request that renames or removes them."""
-        change = OwnNameChange(keys, is_pending=any(key in self._names for key in keys))
+        timeouts = [self._names[key].until for key in keys if key in self._names]
+        change = OwnNameChange(keys, max(timeouts, default=-math.inf), is_pending=bool(timeouts))
         self._own_changes.append(change)
         try:
             yield change
@@ -179,7 +183,7 @@ class KernelNames:
 
     def find_confirmed(self, now: float) -> int:
         """Return the sequence up to which no change outdates a name that the kernel may have."""
-        held = (since for change in self._own_changes for _, _, since in change.reports)
+        held = (since for own in self._own_changes if now < own.until for _, _, since in own.reports)
         cached = (since for key, since in self._outdated.items() if now < self._names[key].until)
         return min((self.sequence, *held, *cached))
 

@@ -122,9 +122,7 @@ class TreeAccess:
         self.on_demotion: Callable[[], None] = lambda: None
         """Called when the owner refuses a commit because the tree is read-only."""
         self.stored_by_fsync = stored_by_fsync
-        self.batches = BatchDriver(
-            self._commit_batch, self._fetch_stored, self._has_lock, self.inode_cache.directory_entries
-        )
+        self.batches = BatchDriver(self._commit_batch, self._fetch_stored, self._has_lock, self.inode_cache)
         """The changes that were acknowledged before being stored. There are none by default."""
         self.shared_directories = SharedDirectories()
         self.quota = QuotaEstimate(self.now)
@@ -155,6 +153,11 @@ class TreeAccess:
         entry = self.batches.pending.inodes.get(key)
         is_traversed = entry is not None and (entry.inode.is_directory or entry.inode.is_link)
         return is_traversed and self.inode_cache.may_have_changed(key, self.now())
+
+    def find_confirmed_entry(self, key: bytes, ino: int) -> VersionedInode | None:
+        """Return the entry if it still names this inode. A response that a report overtook is not cached."""
+        entry = self.find_cached_inode(key)
+        return entry if entry is not None and entry.inode.ino == ino and not self.is_in_doubt(key) else None
 
     def find_cached_inode(self, storage_key: bytes) -> VersionedInode | None:
         pending = self.batches.pending.inodes

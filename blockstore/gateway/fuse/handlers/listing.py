@@ -221,7 +221,7 @@ class ListingHandlers:
         The kernel counts the latter as a lookup, so the entry must be sent.
         """
         name, inode, storage_key = entry
-        if not storage_key:
+        if not storage_key or (with_attributes and self._state.may_have_moved(parent, name, inode)):
             plain = p.encode_dirent(name, inode.ino, inode.mode, cookie)
             return p.encode_negative_entry(0) + plain if with_attributes else plain
         if not with_attributes:

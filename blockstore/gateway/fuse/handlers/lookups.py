@@ -45,6 +45,9 @@ class DirectoryHandlers:
         if parent.is_snapshot_list:
             return await self._snapshots.look_up(parent, name)
         entry = await parent.access.fetch_missed_entry(parent.ino, name, recalls=name != SNAPSHOTS)
+        is_watching = parent.access.now() <= parent.access.inode_cache.trusted_until
+        if entry is not None and is_watching and self._state.may_have_moved(parent, name, entry.inode):
+            entry = await parent.access.fetch_entry(parent.ino, name, recalls=True)
         if entry is not None:
             self._state.cached_lookups.forget(r.pid, entry.inode.ino)
             seconds = self._state.grant_name(parent, name, entry.inode, r.pid)
