@@ -23,7 +23,9 @@ from blockstore.models.tree import (
     CTIME,
     DATA,
     FILE_BYTES_MAX,
+    MODE,
     MTIME,
+    SIZE,
     SPAN_BYTES,
     WRITES,
     Inode,
@@ -401,21 +403,25 @@ async def _list_heads(
 async def punch_hole(
     session: VolumeSession, file: OpenFileLocation, start: int, end: int, now: int, timeout: TimeLimit
 ) -> bool:
-    """Zero the range [start, end), which must lie within the file. Return False after a conflict.
+    """Zero the range [start, end). Return False after a conflict, or if the file ends before `end`.
 
     Spans that the range covers completely are deleted.
     """
+    file = file._replace(guards=[*file.guards, (file.storage_key, SIZE, end, FILE_BYTES_MAX)])
     first, last = max(-(-start // SPAN_BYTES), 1), end // SPAN_BYTES
     edges = [(start, end)]
     if first <= last:
         edges = [(start, first * SPAN_BYTES), (last * SPAN_BYTES, end)]
     runs = [(low, ZEROS[: high - low]) for low, high in edges if low < high]
-    if runs and not await write_runs(session, file, runs, now, timeout):
+    cache = FileWriteCache()
+    cache.is_alone = False  # Writes of other clients to other spans must not starve the hole.
+    if runs and not await write_runs(session, file, runs, now, timeout, cache):
         return False
     if first >= last:
         return True
     [looked] = await session.look_up_many([file.storage_key], [(0, 0)], 0, timeout, 1, want_meta=True)
-    number = decode_inode_location(file, looked).inode.data
+    inode = decode_inode_location(file, looked).inode
+    number, mode = inode.data, inode.mode
     heads = list((await _list_heads(session, number, first, timeout, last)).items())
     while heads:
         change = TreeTransaction(bounds=[*file.guards, (file.storage_key, DATA, number, number)])
@@ -424,6 +430,10 @@ async def punch_hole(
         change.take(
             file.storage_key, file.storage_key, ((MTIME, SET, now), (CTIME, SET, now), (WRITES, ADD, 1))
         )
+        if mode != without_suid(mode):
+            change.bounds.append((file.storage_key, MODE, mode, mode))
+            mode = without_suid(mode)
+            change.take(file.storage_key, file.storage_key, ((MODE, SET, mode),))
         if not await try_commit(session, change, timeout):
             return False
     return True

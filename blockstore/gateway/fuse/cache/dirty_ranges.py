@@ -64,6 +64,13 @@ class DirtyRanges:
                 del self._parts[-1][-n_excess:]
                 self.n_bytes -= n_excess
 
+    def zero(self, start: int, end: int) -> None:
+        """Replace the dirty bytes from `start` to `end` with zeros. No other byte becomes dirty."""
+        for first, part in self:
+            low, high = max(start - first, 0), min(end - first, len(part))
+            if low < high:
+                part[low:high] = bytes(high - low)
+
     def covers(self, start: int, end: int) -> bool:
         """Return True if every byte from `start` to `end` is dirty."""
         index = bisect_left(self._starts, start + 1) - 1

@@ -4,7 +4,7 @@ Data and attributes are flushed on close and sync, when the buffer is large, and
 file is rewritten in one change. For a larger file only the written ranges are stored, so several mounts can
 write to one file. Concurrent writes of other clients survive, except where they overlap this mount's.
 Appended data goes after whatever other clients have appended by then, so its offset is provisional until it
-is flushed. A change of size is buffered only if no other mount can write to the file.
+is flushed. A change of size or a hole is buffered only if no other mount can write to the file.
 
 A flush holds the lock `busy`, and modifications wait for it.
 """
@@ -318,6 +318,10 @@ class OpenFile(Generic[NodeT]):
         await self._retry(lambda: store(self._session, self._location(), size, now, TIMEOUT_SECONDS))
         if may_shrink:
             self._dirty.cut(size)
+        await self._reload_after_own_change(now)
+
+    async def _reload_after_own_change(self, now: int) -> None:
+        """Reload the file after a change that bypassed the buffer, and that the kernel knows about."""
         self._attributes.pop("mtime", None)
         # With the expected result in place, the reload counts only other clients' changes.
         self._stored = self._stored._replace(writes=self._stored.writes + 1, mtime=now)
@@ -589,18 +593,36 @@ class OpenFile(Generic[NodeT]):
         self.inode = self._stored
 
     async def punch(self, start: int, end: int, now: int) -> None:
-        """Punch a hole: zero a range within the file and release its space."""
-        while True:
-            await self.flush()
-            async with self.busy:
-                if not self.is_clean:  # written to since the flush
-                    continue
-                await self._access.store_pending()
-                await self._retry(
-                    lambda: punch_hole(self._session, self._location(), start, end, now, TIMEOUT_SECONDS)
-                )
-                await self.reload()
+        """Zero the part of a range that lies within the file, and release its space.
+
+        If the file is shared, the hole is stored, even if there is no space for the buffered writes.
+        """
+        async with self.changing():
+            n_bytes = min(end, self.inode.size) - start
+            if n_bytes <= 0:
                 return
+            if not self.is_shared and n_bytes <= SPAN_BYTES:
+                self.write(start, bytes(n_bytes), now)
+                return
+            try:
+                await self._store_changes()
+            except NoSpace:  # close or fsync reports it
+                if not self.is_shared:
+                    raise
+                await self._create_empty()
+                await self.reload()  # a part may have been stored
+            await self._access.store_pending()
+            await supports_blocks(self._access.tree, TIMEOUT_SECONDS)  # empty blocks need no space
+            await self._retry(partial(self._store_hole, start, end, now))
+            self._dirty.zero(start, end)
+            await self._reload_after_own_change(now)
+
+    async def _store_hole(self, start: int, end: int, now: int) -> bool:
+        """Try to punch a hole into the stored file. Return False on a conflict."""
+        end = min(end, self._stored.size)
+        return end <= start or await punch_hole(
+            self._session, self._location(), start, end, now, TIMEOUT_SECONDS
+        )
 
     def _location(self) -> OpenFileLocation:
         """Return the file's key, inode number and guards as an `OpenFileLocation`."""

@@ -1,7 +1,7 @@
 """Truncation and `fallocate`.
 
-A change of size is stored before it is acknowledged (invariant 16). If it were buffered, it would later erase
-what other mounts have written in the meantime.
+A change of size or a hole is stored before it is acknowledged (invariant 16). If it were buffered, it would
+later erase what other mounts have written in the meantime.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from blockstore.gateway.fuse.cache.nodes import FuseNode
 from blockstore.gateway.fuse.cache.open_file import OpenFile
 from blockstore.gateway.fuse.protocol import FuseRequest
 from blockstore.gateway.fuse.state import MountState
-from blockstore.ids import MiB
 from blockstore.models.tree_rules import refuse
 
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 1, 2, 16
@@ -52,13 +51,8 @@ async def allocate(
         _, free = await fetch_space()
         if end - file.inode.size > free:
             refuse(errno.ENOSPC)
-    if mode & (PUNCH_HOLE | ZERO_RANGE):
-        last = min(end, file.inode.size)
-        if last - start > MiB:
-            await file.punch(start, last, time.time_ns())
-        elif start < last:
-            async with file.changing():
-                file.write(start, bytes(last - start), time.time_ns())
+    if mode & (PUNCH_HOLE | ZERO_RANGE) and start < file.inode.size:
+        await file.punch(start, end, time.time_ns())
     if not mode & KEEP_SIZE:
         await file.resize(end, time.time_ns(), may_shrink=False)
     return b""

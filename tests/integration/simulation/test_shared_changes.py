@@ -1,0 +1,102 @@
+"""Holes, copies and attribute changes of a file that another client changes too (invariant 16)."""
+
+from __future__ import annotations
+
+import random
+import stat
+
+import pytest
+
+from blockstore.gateway.fuse import protocol as p
+from blockstore.gateway.fuse.cache import open_file
+from blockstore.gateway.fuse.handlers.resizing import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE
+from blockstore.gateway.fuse.protocol import FuseOp
+from blockstore.ids import KiB, MiB
+from tests.integration.simulation.test_shared_files import open_name, read, write_at
+from tests.support.simulation.mounts import fill, with_mount
+
+CONTENT = random.Random(1).randbytes(3 * MiB + 10)
+
+
+async def punch(kernel, handle: int, start: int, n_bytes: int, mode: int = PUNCH_HOLE | KEEP_SIZE) -> None:
+    await kernel.request(FuseOp.FALLOCATE, 0, p.FALLOCATE_IN.pack(handle, start, n_bytes, mode, 0))
+
+
+async def copy(kernel, source: int, target: int) -> int:
+    body = p.COPY_IN.pack(source, 0, 0, target, 0, len(CONTENT), 0)
+    return p.WRITE_OUT.unpack(await kernel.request(FuseOp.COPY_FILE_RANGE, 0, body))[0]
+
+
+async def set_attributes(kernel, node: int, valid: int, *, mode: int = 0, uid: int = 0) -> None:
+    await kernel.request(FuseOp.SETATTR, node, p.SETATTR_IN.pack(valid, *[0] * 10, mode, 0, uid, 0, 0))
+
+
+async def check_content(tree, expected: bytes) -> None:
+    is_equal = await tree.read("/f") == expected  # pytest would print the difference
+    assert is_equal
+
+
+# --- holes
+
+
+@pytest.mark.parametrize("mode", [PUNCH_HOLE | KEEP_SIZE, ZERO_RANGE], ids=["punch", "zero"])
+def test_hole_does_not_erase_later_writes(mode) -> None:
+    async def work(kernel, tree, *_) -> None:
+        await tree.write("/f", b"0123456789")
+        handle = await open_name(kernel, "f")
+        await kernel.write(handle, b"mine")
+        await punch(kernel, handle, 2, 6, mode)
+        assert await tree.read("/f") == b"mi" + bytes(6) + b"89"
+        await write_at(tree, 2, b"theirs")
+        await kernel.close(handle)
+        assert await tree.read("/f") == b"mitheirs89"
+
+    with_mount(work)
+
+
+def test_hole_does_not_extend_a_file_that_shrinks_during_the_call(monkeypatch) -> None:
+    async def work(kernel, tree, *_) -> None:
+        async def truncate_first(*arguments) -> bool:
+            await tree.truncate("/f", 4)
+            return await punch_hole(*arguments)
+
+        punch_hole = open_file.punch_hole
+        monkeypatch.setattr(open_file, "punch_hole", truncate_first)
+        await tree.write("/f", b"0123456789")
+        await punch(kernel, await open_name(kernel, "f"), 2, 6)
+        assert await tree.read("/f") == b"01\0\0"
+
+    with_mount(work)
+
+
+def test_hole_of_a_whole_span_clears_the_setuid_bit() -> None:
+    async def work(kernel, tree, *_) -> None:
+        await tree.write("/f", CONTENT)
+        await tree.set_attributes("/f", mode=0o4755)
+        await punch(kernel, await open_name(kernel, "f"), MiB, MiB)
+        assert stat.S_IMODE((await tree.stat("/f")).st_mode) == 0o755
+
+    with_mount(work)
+
+
+@pytest.mark.parametrize("has_writes", [False, True])
+@pytest.mark.parametrize("limit", ["store", "quota"])
+def test_hole_needs_no_space(limit, has_writes) -> None:
+    async def work(kernel, tree, _, cluster) -> None:
+        await tree.write("/f", CONTENT[: 400 * KiB])
+        handle = await open_name(kernel, "f")
+        if has_writes:
+            await kernel.write(handle, b"x" * MiB)
+        if limit == "store":
+            fill(cluster)
+        else:
+            await tree.set_quota(bytes=KiB)
+        start = 4 * KiB if limit == "store" else 5  # a full store refuses the rest of a block
+        await punch(kernel, handle, start, 8 * KiB)
+        await check_content(tree, CONTENT[:start] + bytes(8 * KiB) + CONTENT[start + 8 * KiB : 400 * KiB])
+        if has_writes:
+            assert (await read(kernel, handle))[start - 1 :].startswith(b"x" + bytes(8 * KiB) + b"x")
+            with pytest.raises(OSError, match=r"Errno 28"):
+                await kernel.close(handle)
+
+    with_mount(work)
