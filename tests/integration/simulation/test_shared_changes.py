@@ -7,12 +7,15 @@ import stat
 
 import pytest
 
+from blockstore.errors import NoSpace
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache import open_file
+from blockstore.gateway.fuse.cache.tree_access import TreeAccess
+from blockstore.gateway.fuse.handlers import seek_and_copy
 from blockstore.gateway.fuse.handlers.resizing import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE
 from blockstore.gateway.fuse.protocol import FuseOp
 from blockstore.ids import KiB, MiB
-from tests.integration.simulation.test_shared_files import open_name, read, write_at
+from tests.integration.simulation.test_shared_files import delay_reports, open_name, read, write_at
 from tests.support.simulation.mounts import fill, with_mount
 
 CONTENT = random.Random(1).randbytes(3 * MiB + 10)
@@ -98,5 +101,69 @@ def test_hole_needs_no_space(limit, has_writes) -> None:
             assert (await read(kernel, handle))[start - 1 :].startswith(b"x" + bytes(8 * KiB) + b"x")
             with pytest.raises(OSError, match=r"Errno 28"):
                 await kernel.close(handle)
+
+    with_mount(work)
+
+
+# --- copies
+
+
+@pytest.mark.parametrize("n_commits", [0, 1])
+@pytest.mark.parametrize("event", ["target", "source", "quota"])
+def test_interrupted_copy_changes_only_the_reported_bytes(event, n_commits, monkeypatch) -> None:
+    async def work(kernel, tree, *_) -> None:
+        async def interfere(access, change) -> int:
+            changes.append(change)
+            if len(changes) == n_commits + 1:
+                if event == "quota":
+                    raise NoSpace("any disk")
+                await (write_at(tree, 2 * MiB, theirs) if theirs else tree.truncate("/source", 4 * MiB))
+            return await try_change(access, change)
+
+        await tree.write("/source", CONTENT)
+        await tree.write("/f", b"")
+        handles = [await open_name(kernel, name) for name in ("source", "f")]
+        try_change, changes, theirs = TreeAccess.try_change, [], b"theirs" * (event == "target")
+        monkeypatch.setattr(TreeAccess, "try_change", interfere)
+        monkeypatch.setattr(seek_and_copy, "COMMIT_KEYS_MAX", 1)
+        if n_commits:
+            assert await copy(kernel, *handles) == 2 * MiB
+        else:
+            with pytest.raises(OSError, match="No space" if event == "quota" else "not supported"):
+                await copy(kernel, *handles)
+        await tree.truncate("/f", 4 * MiB)  # exposes any keys beyond the end
+        copied = CONTENT[: 2 * MiB] if n_commits else bytes(2 * MiB)
+        await check_content(tree, copied + theirs.ljust(2 * MiB, b"\0"))
+
+    with_mount(work)
+
+
+def test_copy_in_several_commits_includes_blocks(monkeypatch) -> None:
+    async def work(kernel, tree, *_) -> None:
+        await tree.write("/f", CONTENT)
+        for start in range(5, len(CONTENT), 400 * KiB):
+            await write_at(tree, start, b"block")
+        await tree.write("/copy", b"")
+        assert await copy(kernel, await open_name(kernel, "f"), await open_name(kernel, "copy")) == len(
+            CONTENT
+        )
+        await check_content(tree, await tree.read("/copy"))
+        assert await tree.check() == ([], 0)
+
+    monkeypatch.setattr(seek_and_copy, "COMMIT_KEYS_MAX", 2)
+    with_mount(work)
+
+
+def test_source_that_has_grown_is_not_shared(monkeypatch) -> None:
+    """The target would hold the new bytes beyond its end."""
+
+    async def work(kernel, tree, *_) -> None:
+        await tree.write("/f", b"old")
+        await tree.write("/copy", b"")
+        handles = [await open_name(kernel, name) for name in ("f", "copy")]
+        await delay_reports(kernel, monkeypatch)
+        await write_at(tree, 3, b"new")
+        with pytest.raises(OSError, match="not supported"):
+            await copy(kernel, *handles)
 
     with_mount(work)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
 
 from blockstore.codec.messages import KeyMutation
 from blockstore.config import BATCH_KEYS_MAX
+from blockstore.errors import NoSpace
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.nodes import FuseNode
 from blockstore.gateway.fuse.cache.open_file import OpenFile
@@ -21,6 +23,19 @@ from blockstore.trees.storage import span_keys
 
 SPANS_MAX = 1 << 10
 """Maximum spans copied by one request. The reply cannot report more than 4 GiB."""
+COMMIT_KEYS_MAX = BATCH_KEYS_MAX // 2
+
+
+def _split_into_commits(keys: Iterable[bytes], end: int) -> Iterator[tuple[list[bytes], int]]:
+    """Yield batches of sorted data keys, each with the offset at which it ends. No span is split."""
+    batch: list[bytes] = []
+    for span, group in groupby(keys, span_of):
+        keys_of_span = list(group)
+        if batch and len(batch) + len(keys_of_span) > COMMIT_KEYS_MAX:
+            yield batch, span * SPAN_BYTES
+            batch = []
+        batch += keys_of_span
+    yield batch, end
 
 
 class SeekAndCopyHandlers:
@@ -89,41 +104,47 @@ class SeekAndCopyHandlers:
         async with source.busy, file.busy:
             if not (source.is_clean and file.is_clean):  # written to since the flush
                 refuse(errno.EOPNOTSUPP)
-            await self._share_range(source, file, start, end)
-        return p.WRITE_OUT.pack(end - start, 0)
+            shared_end = await self._share_range(source, file, start, end)
+            if shared_end == start:
+                refuse(errno.EOPNOTSUPP)
+            await file.reload()
+        return p.WRITE_OUT.pack(shared_end - start, 0)
 
     async def _share_range(
         self, source: OpenFile[FuseNode], file: OpenFile[FuseNode], start: int, end: int
-    ) -> None:
-        """Make a range of `file` refer to the data of `source`. Raise EOPNOTSUPP on a conflict."""
-        first, last = start // SPAN_BYTES, -(-end // SPAN_BYTES)
-        keys = [key for key in (await self._fetch_data_keys(source))[1] if first <= span_of(key) < last]
-        source_result, target_result = (
-            await self._state.access.find(source.node),
-            await self._state.access.find(file.node),
-        )
+    ) -> int:
+        """Make a range of `file` refer to the data of `source`, and return the offset that was reached.
+
+        Each commit adds whole spans together with the size that includes them, on condition that no other
+        client has changed either file. A copy that ends early therefore leaves no keys beyond the file's end.
+        """
+        access = self._state.access
+        source_result, target_result = await access.find(source.node), await access.find(file.node)
         if source_result is None or target_result is None:
             refuse(errno.ESTALE)
-        source_state, target_state = source_result[1], target_result[1]
-        if target_state.inode.size > start:  # another mount has written to the target
-            refuse(errno.EOPNOTSUPP)
-        source_prefix, target_prefix = (
-            span_prefix(source_state.inode.data),
-            span_prefix(target_state.inode.data),
-        )
-        for index in range(0, len(keys), BATCH_KEYS_MAX // 2):
+        (source_inode, source_sequence), (inode, sequence) = source_result[1], target_result[1]
+        if inode.size > start or source_inode.size != source.inode.size:  # another client has written
+            return start
+        spans = range(start // SPAN_BYTES, -(-end // SPAN_BYTES))
+        keys = await span_keys(access.session, source_inode.data, TIMEOUT_SECONDS)
+        source_prefix, target_prefix = span_prefix(source_inode.data), span_prefix(inode.data)
+        inode, reached = inode._replace(has_blocks=inode.has_blocks or source_inode.has_blocks), start
+        for batch, size in _split_into_commits((key for key in keys if span_of(key) in spans), end):
             change = TreeTransaction(bounds=[*file.guards])
-            for key in keys[index : index + BATCH_KEYS_MAX // 2]:
+            change.conditions[source.node.storage_key] = source_sequence
+            for key in batch:
                 target = target_prefix + key.removeprefix(source_prefix)
                 change.mutations[target] = KeyMutation(target, source=key)
-            if not await self._state.access.try_change(change):
-                refuse(errno.EOPNOTSUPP)  # another client has truncated the source
-        change = TreeTransaction(bounds=[*file.guards])
-        new = file.extend_inode(target_state.inode, end)
-        new = new._replace(has_blocks=new.has_blocks or source_state.inode.has_blocks)
-        value = source.node.storage_key if not first else file.node.storage_key
-        change.take(file.node.storage_key, value, (), target_state.sequence, new)
-        change.conditions[source.node.storage_key] = source_state.sequence
-        if not await self._state.access.try_change(change):
-            refuse(errno.EOPNOTSUPP)
-        await file.reload()
+            inode = file.extend_inode(inode, size)
+            first_span_key = file.node.storage_key if reached else source.node.storage_key
+            change.take(file.node.storage_key, first_span_key, (), sequence, inode)
+            try:
+                sequence = await access.try_change(change)
+            except NoSpace:
+                if reached == start:
+                    raise
+                break  # the caller gets the error when it continues the short copy
+            if not sequence:
+                break
+            reached = size
+        return reached
