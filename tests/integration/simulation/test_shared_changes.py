@@ -16,6 +16,7 @@ from blockstore.gateway.fuse.handlers.resizing import KEEP_SIZE, PUNCH_HOLE, ZER
 from blockstore.gateway.fuse.protocol import FuseOp
 from blockstore.ids import KiB, MiB
 from tests.integration.simulation.test_shared_files import delay_reports, open_name, read, write_at
+from tests.support.acls import ACCESS, PROJECT_FILE, acl
 from tests.support.simulation.mounts import fill, with_mount
 
 CONTENT = random.Random(1).randbytes(3 * MiB + 10)
@@ -165,5 +166,67 @@ def test_source_that_has_grown_is_not_shared(monkeypatch) -> None:
         await write_at(tree, 3, b"new")
         with pytest.raises(OSError, match="not supported"):
             await copy(kernel, *handles)
+
+    with_mount(work)
+
+
+# --- attributes
+
+
+async def open_lagging(kernel, tree, monkeypatch) -> tuple[int, int]:
+    """Return the node and a handle of a new file, whose later changes are not reported to the mount."""
+    await tree.write("/f", b"old")
+    await delay_reports(kernel, monkeypatch)
+    return await kernel.look_up(1, "f"), await open_name(kernel, "f")
+
+
+def test_attribute_change_with_buffered_writes_keeps_the_other_attributes(monkeypatch) -> None:
+    async def work(kernel, tree, *_) -> None:
+        node, handle = await open_lagging(kernel, tree, monkeypatch)
+        await kernel.write(handle, b"mine")
+        await tree.set_attributes("/f", mode=0o600, gid=7, ns=(8, 9))
+        await set_attributes(kernel, node, p.VALID_UID | p.VALID_MTIME, uid=5)
+        status = await tree.stat("/f")
+        assert (stat.S_IMODE(status.st_mode), status.st_uid, status.st_gid) == (0o600, 5, 7)
+        assert (status.st_atime_ns, status.st_mtime_ns) == (8, 0)
+
+    with_mount(work)
+
+
+@pytest.mark.parametrize("had_acl", [False, True])
+def test_acl_is_stored_despite_buffered_writes(had_acl, monkeypatch) -> None:
+    async def work(kernel, tree, *_) -> None:
+        node, handle = await open_lagging(kernel, tree, monkeypatch)
+        await kernel.write(handle, b"mine")
+        if had_acl:
+            await tree.setxattrs("/f", {ACCESS: PROJECT_FILE})
+        value = acl("u::6 g::6 o::6")
+        await kernel.request(
+            FuseOp.SETXATTR, node, p.SETXATTR_IN.pack(len(value), 0), ACCESS.encode(), b"\0", value
+        )
+        await tree.set_attributes("/f", mode=0o600)
+        await kernel.close(handle)
+        assert (stat.S_IMODE((await tree.stat("/f")).st_mode), await tree.getxattrs("/f")) == (0o600, {})
+
+    with_mount(work)
+
+
+@pytest.mark.parametrize("call", ["link", "rename"])
+def test_chmod_follows_an_open_file(call, monkeypatch) -> None:
+    async def work(kernel, tree, *_) -> None:
+        node, _ = await open_lagging(kernel, tree, monkeypatch)
+        await getattr(tree, call)("/f", "/g")
+        await set_attributes(kernel, node, p.VALID_MODE, mode=0o600)
+        assert stat.S_IMODE((await tree.stat("/g")).st_mode) == 0o600
+
+    with_mount(work)
+
+
+def test_extended_attribute_of_another_client_can_be_removed(monkeypatch) -> None:
+    async def work(kernel, tree, *_) -> None:
+        node, _ = await open_lagging(kernel, tree, monkeypatch)
+        await tree.setxattrs("/f", {"user.a": b"theirs"})
+        await kernel.request(FuseOp.REMOVEXATTR, node, b"user.a\0")
+        assert not await tree.getxattrs("/f")
 
     with_mount(work)

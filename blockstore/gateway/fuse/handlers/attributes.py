@@ -41,6 +41,7 @@ from blockstore.trees.storage import is_stored_at
 
 XATTR_CREATE, XATTR_REPLACE = 1, 2
 EXISTENCE_SECONDS = 10.0
+PERMISSION_FIELDS = frozenset({"mode", "uid", "gid"})
 
 UNSUPPORTED_XATTRS = (b"security.selinux",)
 """Extended attributes that are reported as unsupported.
@@ -111,12 +112,9 @@ class AttributeHandlers:
         if file is not None and not file.is_clean:
             async with file.busy:
                 new = _with_updates(file.inode, now, updates)
-                names = (
-                    {"mode", "uid", "gid"} if {"uid", "gid"} & updates.keys() else updates.keys() & {"mode"}
-                )
-                names = set(names) | ({"atime", "mtime"} if "times" in updates else set())
+                names = _find_updated_fields(updates) | ({"mode"} if new.mode != file.inode.mode else set())
                 file.set_attributes(new, names)
-            if "mode" in names and file.is_shared and file.deferred_create is None:
+            if names & PERMISSION_FIELDS and file.is_shared and file.deferred_create is None:
                 await file.flush()
             return new
         return await self._change_inode(node, lambda inode: _with_updates(inode, now, updates))
@@ -127,11 +125,15 @@ class AttributeHandlers:
 
         async def judge(refresh: bool) -> TreeTransaction:
             seen = None if refresh else self._state.access.find_cached_inode(node.storage_key)
+            if seen is not None and is_stored_at(seen.inode, node.ino, node.storage_key):
+                with suppress(OSError):  # only the current inode can justify an error
+                    return build(node.storage_key, seen)
+            [seen] = await self._state.access.fetch([node.storage_key])
             if seen is None or not is_stored_at(seen.inode, node.ino, node.storage_key):
-                await self._state.inode(node)
-                [seen] = await self._state.access.fetch([node.storage_key])
-            if seen is None or seen.inode.ino != node.ino:
-                refuse(errno.ESTALE)
+                result = await self._state.access.find(node)  # another client may have renamed or linked it
+                if result is None:
+                    refuse(errno.ESTALE)
+                seen = result[1]
             return build(node.storage_key, seen)
 
         def build(storage_key: bytes, seen: VersionedInode) -> TreeTransaction:
@@ -260,15 +262,20 @@ class AttributeHandlers:
     async def _try_buffer_acl(self, node: FuseNode, transform: Callable[[Inode], Inode]) -> bool:
         """Add a change to the file's buffered writes if it is only a chmod, or if the file is not stored yet.
 
-        `cp -a` sets an ACL on every file before it closes it, which must not cost a second commit.
+        `cp -a` sets an ACL on every file before it closes it, which must not cost a second commit. If other
+        mounts can see the file, that commit is made now, as for a chmod.
         """
         if (file := node.file) is None or file.is_clean:
             return False
+        if file.is_shared:
+            await file.revalidate()
         async with file.busy:
             new = transform(file.inode)
             if file.deferred_create is None and (file.is_clean or new.xattrs != file.inode.xattrs):
                 return False
             file.set_attributes(new, {"mode"})
+        if file.is_shared and file.deferred_create is None:
+            await file.flush()
         return True
 
     async def _change_xattr(self, node: FuseNode, name: str, value: bytes | None, flags: int) -> None:
@@ -305,6 +312,12 @@ def _asks_root_for(r: FuseRequest, name: str) -> bool:
     if r.node != ROOT_ID or r.op != FuseOp.GETXATTR:
         return False
     return p.parse_names(r.body, p.GETXATTR_IN.size)[0] == name.encode()
+
+
+def _find_updated_fields(updates: dict[str, Any]) -> set[str]:
+    """Return the fields that a SETATTR request sets. Storing others could undo another client's change."""
+    times = zip(("atime", "mtime"), updates.get("times", (None, None)), strict=True)
+    return (updates.keys() & PERMISSION_FIELDS) | {name for name, value in times if value is not None}
 
 
 def _with_updates(inode: Inode, now: int, updates: dict[str, Any]) -> Inode:
