@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.mounts.fixtures import NUMBERS
-from tests.support.mounts.shared_files import Mismatch, SharedFiles
+from tests.support.mounts.shared_files import BUFFER_THRESHOLDS, Mismatch, SharedFiles
 from tests.support.processes.release import released
 from tests.support.seeds import seeds
 
@@ -21,6 +21,11 @@ OPERATIONS_BY_FAULT = {
     "buffered truncation": ("open", "overwrite", "truncate", "allocate", "write", "fsync", "close"),
     "invisible file": ("create", "open", "write", "fsync", "close"),
     "stale open file": ("open", "write", "fsync", "read"),
+}
+OPERATIONS_BY_LATER_FAULT = {
+    "buffered hole": ("open", "punch", "write", "fsync", "close"),
+    "buffered zeros": ("open", "zero", "write", "fsync", "close"),
+    "buffered ACL": ("set_acl", "write"),
 }
 
 
@@ -49,16 +54,39 @@ def current_roots(home_mount, store_path, mount):
     return [home_mount.directory, mount(store_path, "home").directory]
 
 
-@pytest.mark.parametrize("fault", OPERATIONS_BY_FAULT)
-def test_sequences_find_the_faults_of_release_0_3_0(released_roots, current_roots, tmp_path, fault) -> None:
-    """Each set of operations can reach only one of the faults."""
+@pytest.fixture(scope="module")
+def later_released_roots(store, store_path, mount):
+    store.create_file_tree("later")
+    return [mount(store_path, "later", prefix=released("198fc47d")).directory for _ in range(2)]
+
+
+def test_mounts_agree_around_the_limits_of_their_buffers(current_roots, tmp_path) -> None:
+    operations = ("write", "append", "punch", "zero", "truncate", "clone", "map", "close", "read")
+    for seed in seeds(2):
+        local = tmp_path / f"s{next(NUMBERS)}"
+        SharedFiles(current_roots, local, seed, thresholds=BUFFER_THRESHOLDS).run(40, operations)
+
+
+def find_fault(released_roots, current_roots, tmp_path, operations) -> None:
+    """Run sequences until one fails on the released mounts. All must pass on the current ones."""
     for seed in seeds(50):
-        SharedFiles(current_roots, tmp_path / f"s{next(NUMBERS)}", seed).run(60, OPERATIONS_BY_FAULT[fault])
+        SharedFiles(current_roots, tmp_path / f"s{next(NUMBERS)}", seed).run(60, operations)
         try:
-            SharedFiles(released_roots, tmp_path / f"s{next(NUMBERS)}", seed).run(
-                60, OPERATIONS_BY_FAULT[fault]
-            )
+            SharedFiles(released_roots, tmp_path / f"s{next(NUMBERS)}", seed).run(60, operations)
         except Mismatch as mismatch:
             print(mismatch)
             return
     pytest.fail("No sequence found the fault.")
+
+
+@pytest.mark.parametrize("fault", OPERATIONS_BY_FAULT)
+def test_sequences_find_the_faults_of_release_0_3_0(released_roots, current_roots, tmp_path, fault) -> None:
+    """Each set of operations can reach only one of the faults."""
+    find_fault(released_roots, current_roots, tmp_path, OPERATIONS_BY_FAULT[fault])
+
+
+@pytest.mark.parametrize("fault", OPERATIONS_BY_LATER_FAULT)
+def test_sequences_find_the_faults_of_release_0_4_0(
+    later_released_roots, current_roots, tmp_path, fault
+) -> None:
+    find_fault(later_released_roots, current_roots, tmp_path, OPERATIONS_BY_LATER_FAULT[fault])
