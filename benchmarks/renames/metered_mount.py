@@ -1,0 +1,36 @@
+"""Runs the command line of any release, and answers each line of input with its CPU time and requests.
+
+This file is run by its path, because a release does not include it.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import threading
+import time
+from collections import Counter
+from typing import Any
+
+from blockstore.client.owner_session import OwnerSession
+from blockstore_cli import main as command_line
+
+
+def main() -> None:
+    requests, call = Counter[str](), OwnerSession.call
+
+    def count_call(session: OwnerSession, op: Any, *arguments: Any) -> Any:
+        requests[type(op).__name__] += 1
+        return call(session, op, *arguments)
+
+    def report() -> None:
+        while os.read(0, 1):
+            print(json.dumps([time.process_time(), dict(requests)]), flush=True)
+
+    OwnerSession.call = count_call
+    threading.Thread(target=report, daemon=True).start()
+    command_line.main()
+
+
+if __name__ == "__main__":
+    main()
