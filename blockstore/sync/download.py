@@ -30,6 +30,7 @@ from blockstore.sync.file_permissions import open_private, read_stale_acls, remo
 from blockstore.sync.filter_rules import INCLUDE_ALL, PathFilter
 from blockstore.sync.protected import StoreNotCopied, check_target, why_protected
 from blockstore.sync.small_files import SMALL_BYTES_MAX, SmallFileBatch
+from blockstore.trees.vanished import list_if_present
 
 UNFINISHED_NAME = ".blockstore-unfinished"
 TEMP_NAME = ".blockstore-draft"
@@ -116,7 +117,7 @@ def copy_out(
 
     Raises:
         FileExistsError: The target or one of its entries exists and must not be replaced.
-        FileNotFoundError: The source is missing, or was renamed or removed before all of it was copied.
+        OSError: With ESTALE if the source was renamed or removed before all of it was copied.
     """
     check_target(target)
     entry_filter, status = EntryFilter(selection, source), tree.stat(source)
@@ -174,13 +175,16 @@ class _TreeDownload:
     ) -> None:
         """Copy the contents and attributes of the tree directory `path` into an existing local directory."""
         small = SmallFileBatch(self._tree, path, partial(self._write_small, path, into))
+        unlisted = set[int]()  # The inode numbers of subdirectories.
         for entry in entries:
             child_target = os.path.join(into, entry.name)
             with self._skip_on_error(entry.path):
                 if self._target_existed and (reason := why_protected(child_target)):
                     raise PermissionError(errno.EPERM, f"its target is {reason}", child_target)
                 if entry.is_dir():
-                    children = self.fetch_entries(entry.path)  # A vanished directory leaves no empty copy.
+                    if (children := list_if_present(self.fetch_entries, entry.path)) is None:
+                        unlisted.add(entry.stat().st_ino)
+                        continue
                     _make_folder(child_target, self._target_existed, self._replaces)
                     self.fill(entry.path, children, child_target, entry.stat(), entry.xattrs)
                     self._advance(1, 0)
@@ -188,10 +192,10 @@ class _TreeDownload:
                     self._copy(entry, child_target, small)
         small.finish()
         if entries and not self._is_at(path, status):  # The copy may be partial, or mix two directories.
-            error = FileNotFoundError(errno.ENOENT, "was renamed or removed during the copy", path)
-            if is_top:
-                raise error
-            self._on_skipped(path, OSError(errno.ESTALE, error.strerror, path))
+            error = OSError(errno.ESTALE, "was renamed or removed meanwhile, so its copy is unusable", path)
+            (raise_on_skipped if is_top else self._on_skipped)(path, error)
+        elif unlisted:
+            self._report_renamed(path, unlisted)
         if self._target_existed and not self._replaces:
             _check_no_extra_entries(into, {UNFINISHED_NAME, *(entry.name for entry in entries)})
         if is_top:  # The top directory is finished last.
@@ -199,6 +203,14 @@ class _TreeDownload:
                 os.unlink(os.path.join(into, UNFINISHED_NAME))
         if not (self._replaces and self._filter.is_only_ancestor(path)):
             set_local_attributes(path, status, xattrs, self._on_skipped, into)
+
+    def _report_renamed(self, path: str, unlisted: Collection[int]) -> None:
+        """Report the vanished subdirectories that still exist under another name."""
+        for entry in list_if_present(self.fetch_entries, path) or ():
+            if entry.stat().st_ino in unlisted:
+                self._on_skipped(
+                    entry.path, OSError(errno.ESTALE, "got this name during the copy", entry.path)
+                )
 
     def _is_at(self, path: str, status: os.stat_result) -> bool:
         try:

@@ -60,6 +60,7 @@ class SyncPlanner(ABC, Generic[Entry]):
     def __init__(self, source_name: str, *, has_filter: bool) -> None:
         self._source_name, self._has_filter = source_name, has_filter
         self._missing: set[str] = set()  # The topmost target paths that the source lacked.
+        self._planned_names: dict[str, set[str]] = {}  # The source's names in their directories.
 
     @abstractmethod
     def list_source(self, directory: str) -> Mapping[str, Entry]:
@@ -112,12 +113,15 @@ class SyncPlanner(ABC, Generic[Entry]):
     def confirm_extraneous(self, paths: Sequence[str]) -> list[str]:
         """Return those of the `others` from `find_extraneous` that the source still lacks.
 
-        A directory that is rotated by renames is briefly absent, and may have been copied since.
+        A directory that is rotated by renames is briefly absent, and may have been copied since. Nothing
+        is deleted beside an entry that the copy may have missed because it was renamed.
         """
 
         @lru_cache(_CACHED_LISTINGS_MAX)
         def list_source(directory: str) -> Mapping[str, Entry] | None:
             sources = list_if_present(self.list_source, directory)
+            if sources is not None and self._has_missed_rename(directory, sources):
+                return None
             return None if not directory and self.is_source_empty(sources or {}) else sources
 
         def is_still_missing(path: str) -> bool:
@@ -127,6 +131,13 @@ class SyncPlanner(ABC, Generic[Entry]):
 
         missing = set(filter(is_still_missing, sorted(self._missing)))
         return [path for path in paths if not missing.isdisjoint(with_parents(path))]
+
+    def _has_missed_rename(self, directory: str, sources: Mapping[str, Entry]) -> bool:
+        planned = self._planned_names[directory]
+        if planned <= sources.keys():
+            return False
+        uncopied = sources.keys() - planned - (self._list_target_if_present(directory) or {}).keys()
+        return any(self.is_selected(_join(directory, name), sources[name]) for name in uncopied)
 
     def _changes_in(
         self, directory: str, sources: Mapping[str, Entry], targets: Mapping[str, Entry]
@@ -158,6 +169,8 @@ class SyncPlanner(ABC, Generic[Entry]):
             if source is None or not self.is_selected(path, source):
                 if self.may_delete(path):
                     self._missing.add(path)
+                    if directory not in self._planned_names:
+                        self._planned_names[directory] = set(sources)
                     extraneous.others.extend(self._deletable_paths(path, target))
             elif not self.is_directory(target):
                 continue  # the copy replaces the file

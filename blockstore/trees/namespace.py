@@ -69,22 +69,30 @@ async def make_directory(
             raise
 
 
-async def remove_directory(tree: TreeContext, path: AnyPath, timeout: TimeLimit) -> None:
-    """Remove an empty directory."""
+async def remove_directory(tree: TreeContext, path: AnyPath, timeout: TimeLimit, *, ino: int = 0) -> None:
+    """Remove an empty directory. With `ino`, any other directory counts as missing."""
 
     async def judge() -> TreeTransaction:
-        return rules.remove_directory(
-            await resolve_path(tree, path, timeout, follow=False), tree.who, time.time_ns()
-        )
+        spot = await resolve_path(tree, path, timeout, follow=False)
+        if ino and spot.inode is not None and spot.inode.ino != ino:
+            refuse(errno.ENOENT, spot.path)
+        return rules.remove_directory(spot, tree.who, time.time_ns())
 
     await apply_change(tree, judge, timeout)
 
 
-async def unlink(tree: TreeContext, path: AnyPath, timeout: TimeLimit, *, if_etag: str | None = None) -> None:
-    """Remove a name. The data of a file that this client has open is kept until it is closed."""
+async def unlink(
+    tree: TreeContext, path: AnyPath, timeout: TimeLimit, *, if_etag: str | None = None, parent: int = 0
+) -> None:
+    """Remove a name. The data of a file that this client has open is kept until it is closed.
+
+    With `parent`, the name counts as missing unless it is in the directory with that inode number.
+    """
 
     async def judge() -> TreeTransaction:
         spot = await resolve_path(tree, path, timeout, follow=False)
+        if parent not in (0, spot.directory.ino):
+            refuse(errno.ENOENT, spot.path)
         is_conditional = if_etag is not None
         if is_conditional and spot.inode is not None and format_etag(spot.inode.ino, spot.version) != if_etag:
             raise PreconditionFailed(

@@ -2,7 +2,8 @@
 
 Entries are removed bottom-up and every commit leaves the tree consistent, so an interrupted removal can be
 repeated. Entries that other clients create concurrently are removed in further passes. After `PASSES_MAX`
-passes, the removal fails with `ENOTEMPTY`.
+passes, the removal fails with `ENOTEMPTY`. A directory that is renamed meanwhile keeps its remaining entries,
+and so does one that takes its name.
 """
 
 from __future__ import annotations
@@ -10,12 +11,12 @@ from __future__ import annotations
 import errno
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import replace
 
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import Entry, ListKeys
-from blockstore.errors import NotFound
 from blockstore.models.tree import Inode, decode_inode, directory_prefix
 from blockstore.models.tree_rules import ResolvedPath, TreeTransaction, refuse
 from blockstore.trees.context import TreeContext, resolve_existing, walk_path
@@ -44,9 +45,11 @@ async def remove_tree(tree: TreeContext, path: str, on_removed: OnRemoved, timeo
     await wait_for_mounts(tree.session)
 
 
-async def _remove_tree(tree: TreeContext, path: str, on_removed: OnRemoved, timeout: TimeLimit) -> None:
+async def _remove_tree(
+    tree: TreeContext, path: str, on_removed: OnRemoved, timeout: TimeLimit, parent: int = 0
+) -> None:
     spot = (await walk_path(tree, path, timeout, follow=False)).spot
-    if spot.inode is None:
+    if spot.inode is None or parent not in (0, spot.directory.ino):
         refuse(errno.ENOENT, path)
     if not spot.inode.is_directory:
         refuse(errno.ENOTDIR, path)
@@ -55,7 +58,7 @@ async def _remove_tree(tree: TreeContext, path: str, on_removed: OnRemoved, time
         return  # The root is never removed.
     for _ in range(PASSES_MAX):
         try:
-            await remove_directory(tree, path, timeout)
+            await remove_directory(tree, path, timeout, ino=spot.inode.ino)
         except OSError as error:
             if error.errno != errno.ENOTEMPTY:
                 raise
@@ -81,24 +84,21 @@ async def _empty(
             child_path = f"{path.rstrip('/')}/{name}"
             inode = decode_inode(entry.meta, child_path)
             if inode.is_directory:
-                try:
-                    await _remove_tree(tree, child_path, on_removed, timeout)
-                except FileNotFoundError as error:  # Another client has renamed or removed it.
-                    if isinstance(error, NotFound):
-                        raise
+                async with _ignore_vanished(tree, folder, timeout):
+                    await _remove_tree(tree, child_path, on_removed, timeout, folder.inode.ino)
             elif (
                 tree.who.uid  # Permissions must be checked for each entry.
                 or inode.is_elsewhere
                 or inode.has_parts
                 or tree.names.open.get(inode.ino)
             ):
-                await _remove_entry(tree, child_path, on_removed, timeout)
+                await _remove_entry(tree, folder, child_path, on_removed, timeout)
             else:
                 plain.append((entry, inode))
         if plain and not await _remove_plain(tree, folder, plain, timeout):
             for entry, _ in plain:  # Another client changed one of the entries.
                 child_path = f"{path.rstrip('/')}/{os.fsdecode(entry.key[len(prefix) :])}"
-                await _remove_entry(tree, child_path, on_removed, timeout)
+                await _remove_entry(tree, folder, child_path, on_removed, timeout)
         elif plain:
             on_removed(len(plain))
         if not page.more:
@@ -106,13 +106,27 @@ async def _empty(
         start = page.next
 
 
-async def _remove_entry(tree: TreeContext, path: str, on_removed: OnRemoved, timeout: TimeLimit) -> None:
-    """Unlink one entry and report it, unless it is already gone."""
+@asynccontextmanager
+async def _ignore_vanished(
+    tree: TreeContext, folder: ResolvedPath, timeout: TimeLimit
+) -> AsyncGenerator[None]:
+    """Ignore that another client has removed an entry, but raise ENOENT if `folder` has lost its name."""
     try:
-        await unlink(tree, path, timeout)
+        yield
     except FileNotFoundError:
-        return  # Another client removed it first.
-    on_removed(1)
+        _, current = await resolve_existing(tree, folder.path, timeout, follow=False)
+        if folder.inode is None or current.ino != folder.inode.ino:
+            refuse(errno.ENOENT, folder.path)
+
+
+async def _remove_entry(
+    tree: TreeContext, folder: ResolvedPath, path: str, on_removed: OnRemoved, timeout: TimeLimit
+) -> None:
+    """Unlink one entry and report it, unless it is already gone."""
+    assert folder.inode is not None
+    async with _ignore_vanished(tree, folder, timeout):
+        await unlink(tree, path, timeout, parent=folder.inode.ino)
+        on_removed(1)
 
 
 async def _remove_plain(

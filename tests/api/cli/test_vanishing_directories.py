@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from unittest.mock import patch
 
 import pytest
 
 import blockstore
+from blockstore.api.internal import run_on_tree
 from blockstore.errors import NotFound
 from blockstore.trees import metadata, removal
-from blockstore.trees.namespace import rename
+from blockstore.trees.namespace import exchange, remove_directory, rename
 from blockstore.trees.removal import remove_path
 from tests.support.command_line import command
 from tests.support.embedded_store import directory, select_store, store
@@ -96,7 +98,7 @@ def test_download_fails_if_its_source_is_renamed(tree, before_listing, tmp_path,
             tree.mkdir("/d")
 
     before_listing("/d/b", rotate)
-    with pytest.raises(FileNotFoundError):
+    with pytest.raises(OSError, match="renamed or removed"):
         tree.copy_out("/d", tmp_path / "out")
 
 
@@ -167,3 +169,32 @@ def test_removal_spares_a_renamed_directory_and_continues(tree, monkeypatch) -> 
     monkeypatch.setattr(removal, "_remove_plain", rename_first)
     tree.rmtree("/d")
     assert (tree.listdir("/"), tree.read("/kept/f")) == (["kept"], b"data")
+
+
+def test_sync_that_misses_the_new_checkpoint_keeps_the_old_one(
+    command, tree, before_listing, tmp_path
+) -> None:
+    (tmp_path / "out/old").mkdir(parents=True)
+    before_listing("/d/b", lambda: tree.rename("/d/b", "/d/final"))
+    assert "/d/final" in command("fs", "cp", "--delete", "--yes", "t:/d", str(tmp_path / "out"), code=64).err
+    assert (tmp_path / "out/old").exists()
+
+
+@pytest.mark.parametrize("name", ["y", "y/file"])
+def test_removal_spares_the_directory_that_takes_the_name(tree, name) -> None:
+    for top in ("/old", "/new"):
+        tree.mkdir(f"{top}/x", parents=True)
+        (tree / top / name).parent.mkdir(exist_ok=True)
+        tree.write(f"{top}/{name}", b"data")
+    with pytest.raises(FileNotFoundError):
+        run_on_tree(tree, remove_and_exchange)
+    assert tree.read(f"/old/{name}") == tree.read(f"/new/{name}") == b"data"
+
+
+async def remove_and_exchange(context) -> None:
+    async def exchange_afterward(*arguments, **options):
+        await remove_directory(*arguments, **options)
+        await exchange(context, "/old", "/new", 30)
+
+    with patch.object(removal, "remove_directory", exchange_afterward):
+        await remove_path(context, "/old", 30)
