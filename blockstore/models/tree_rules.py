@@ -89,7 +89,11 @@ class TreeTransaction:
     orphans: list[Inode] = field(default_factory=list[Inode])
     """Files whose data is to be deleted afterwards."""
     retires_names: bool = False
-    """Whether a directory or symbolic link loses a name, which mounts must stop resolving (invariant 23)."""
+    """Whether mounts must stop resolving a name before the call returns (invariant 23).
+
+    That applies to directories and symbolic links, and to a file that keeps or gets another name: Linux skips
+    a rename whose two names seem to be one file.
+    """
     is_unconfirmed: bool = False
     """Set by the commit if another mount may still resolve such a name."""
 
@@ -266,7 +270,7 @@ def _drop_link(
     change: TreeTransaction, resolved: ResolvedPath, inode: Inode, now: int, *, is_open: bool
 ) -> None:
     """Decrement the link count, and delete or orphan the inode if this was its last link."""
-    change.retires_names |= inode.is_link
+    change.retires_names |= inode.is_link or inode.links > 1
     if resolved.inode_key != resolved.key and inode.links > 1:
         change.bounds.append((resolved.inode_key, LINKS, 2, 1 << 40))
         change.take(resolved.inode_key, resolved.inode_key, ((LINKS, ADD, -1), (CTIME, SET, now)))
@@ -384,7 +388,7 @@ def _move(
     change: TreeTransaction, source: ResolvedPath, inode: Inode, target: ResolvedPath, now: int
 ) -> None:
     """Point the target entry at the source's inode."""
-    change.retires_names |= inode.is_directory or inode.is_link
+    change.retires_names = True
     if source.inode_key == source.key:
         change.take(target.key, source.key, ((CTIME, SET, now),), target.entry)
         return

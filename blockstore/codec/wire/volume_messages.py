@@ -526,7 +526,7 @@ class ChangeKeys(VolumeRequest[WriteResponse], frozen=True, tag=82):
 
 
 class RetireNames(ChangeKeys, frozen=True, tag=277):
-    """A change that takes a name from a directory or symbolic link. Needs level 7.
+    """A change of a tree after which mounts must not resolve an old name. Needs level 7.
 
     The response is an `UnconfirmedWrite` if the client must wait for other caches.
     """

@@ -10,7 +10,7 @@ import trio
 
 from blockstore.api.internal import context_of
 from blockstore.client.session import VolumeSession
-from blockstore.codec.messages import AwaitCaches, ChangeKeys, LookupMany
+from blockstore.codec.messages import AwaitCaches, ChangeKeys, LookupMany, Watch
 from blockstore.gateway.fuse import name_expiry
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.protocol import FuseOp
@@ -163,6 +163,21 @@ def test_pending_directory_that_was_stored_and_renamed_is_not_resolved(monkeypat
         assert not await kernel.resolve("new")
 
     with_kernels(work, 1, stored_by_fsync=True)
+
+
+@pytest.mark.parametrize("by_link", [False, True])
+def test_rotated_file_is_not_found_under_both_names(monkeypatch, by_link) -> None:
+    async def work(case, tree, kernel) -> None:
+        await tree.write("last", b"")
+        old = await kernel.resolve("last")
+        delay_responses(monkeypatch, kernel, Watch, 0.1)
+        await trio.sleep(0.5)
+        await (tree.link if by_link else tree.rename)("last", "previous")
+        if by_link:
+            await tree.unlink("last")
+        assert [await kernel.resolve(name) for name in ("last", "previous")] == [0, old]
+
+    with_kernels(work, 1)
 
 
 def test_conditions_and_refused_changes_expire_nothing() -> None:
