@@ -192,7 +192,9 @@ class _TreeDownload:
                     self._copy(entry, child_target, small)
         small.finish()
         if entries and not self._is_at(path, status):  # The copy may be partial, or mix two directories.
-            error = OSError(errno.ESTALE, "was renamed or removed meanwhile, so its copy is unusable", path)
+            error = OSError(
+                errno.ESTALE, "it was renamed or removed meanwhile and must be copied again", path
+            )
             (raise_on_skipped if is_top else self._on_skipped)(path, error)
         elif unlisted:
             self._report_renamed(path, unlisted)

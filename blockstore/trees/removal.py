@@ -20,6 +20,7 @@ from blockstore.codec.messages import Entry, ListKeys
 from blockstore.models.tree import Inode, decode_inode, directory_prefix
 from blockstore.models.tree_rules import ResolvedPath, TreeTransaction, refuse
 from blockstore.trees.context import TreeContext, resolve_existing, walk_path
+from blockstore.trees.metadata import path_exists
 from blockstore.trees.namespace import remove_directory, unlink
 from blockstore.trees.storage import try_commit, wait_for_mounts
 
@@ -41,18 +42,32 @@ async def remove_path(tree: TreeContext, path: str, timeout: TimeLimit) -> None:
 
 async def remove_tree(tree: TreeContext, path: str, on_removed: OnRemoved, timeout: TimeLimit) -> None:
     """Remove a directory and its contents. The timeout applies to each request."""
-    await _remove_tree(replace(tree, waits_for_mounts=False), path, on_removed, timeout)
+    spot = await _resolve_directory(tree, path, timeout)
+    try:
+        await _remove_tree(replace(tree, waits_for_mounts=False), path, spot, on_removed, timeout)
+    except FileNotFoundError as error:
+        if not await path_exists(tree, path, timeout):
+            raise
+        reason = "another directory took this name during the removal, and was left alone"
+        raise OSError(errno.ESTALE, reason, path) from error
     await wait_for_mounts(tree.session)
 
 
-async def _remove_tree(
-    tree: TreeContext, path: str, on_removed: OnRemoved, timeout: TimeLimit, parent: int = 0
-) -> None:
+async def _resolve_directory(
+    tree: TreeContext, path: str, timeout: TimeLimit, parent: int = 0
+) -> ResolvedPath:
     spot = (await walk_path(tree, path, timeout, follow=False)).spot
     if spot.inode is None or parent not in (0, spot.directory.ino):
         refuse(errno.ENOENT, path)
     if not spot.inode.is_directory:
         refuse(errno.ENOTDIR, path)
+    return spot
+
+
+async def _remove_tree(
+    tree: TreeContext, path: str, spot: ResolvedPath, on_removed: OnRemoved, timeout: TimeLimit
+) -> None:
+    assert spot.inode is not None
     await _empty(tree, path, spot, on_removed, timeout)
     if not spot.name:
         return  # The root is never removed.
@@ -85,7 +100,8 @@ async def _empty(
             inode = decode_inode(entry.meta, child_path)
             if inode.is_directory:
                 async with _ignore_vanished(tree, folder, timeout):
-                    await _remove_tree(tree, child_path, on_removed, timeout, folder.inode.ino)
+                    child = await _resolve_directory(tree, child_path, timeout, folder.inode.ino)
+                    await _remove_tree(tree, child_path, child, on_removed, timeout)
             elif (
                 tree.who.uid  # Permissions must be checked for each entry.
                 or inode.is_elsewhere

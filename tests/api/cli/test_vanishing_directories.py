@@ -186,7 +186,7 @@ def test_removal_spares_the_directory_that_takes_the_name(tree, name) -> None:
         tree.mkdir(f"{top}/x", parents=True)
         (tree / top / name).parent.mkdir(exist_ok=True)
         tree.write(f"{top}/{name}", b"data")
-    with pytest.raises(FileNotFoundError):
+    with pytest.raises(OSError, match="left alone"):
         run_on_tree(tree, remove_and_exchange)
     assert tree.read(f"/old/{name}") == tree.read(f"/new/{name}") == b"data"
 
