@@ -12,6 +12,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from blockstore.formatting import escape_name
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.batch_conflicts import format_path
 from blockstore.gateway.fuse.cache.nodes import FuseNodeTable
@@ -56,9 +57,9 @@ class FailureLog:
         offset = f" offset={p.WRITE_IN.unpack_from(r.body)[1]}" if r.op == p.FuseOp.WRITE else ""
         suppressed = f" suppressed={window.n_suppressed}" if window.n_suppressed else ""
         log.error(
-            "request_failed op=%s path=%r%s pid=%d error=%s cause=%r%s",
+            "request_failed op=%s path=%r%s pid=%d error=%s%s cause=%s",
             _OP_NAMES.get(r.op, r.op), self._format_path(r.node), offset, r.pid, errno.errorcode[code],
-            describe_cause(error), suppressed,
+            suppressed, escape_name(describe_cause(error)),
         )  # fmt: skip
         window.n_logged, window.n_suppressed = window.n_logged + 1, 0
 

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from blockstore.errors import BlockStoreError, NoSpace
+from blockstore.formatting import escape_name
 from blockstore.gateway.fuse.cache.batch_conflicts import format_path
 from blockstore.gateway.fuse.cache.nodes import FuseNode
 
@@ -58,7 +59,12 @@ class LostWrites:
     def record(self, node: FuseNode, error: Exception, *, is_reported: bool) -> None:
         """Log a loss, and remember it unless the writer knows or another client has deleted the file."""
         path, code = format_node_path(node), find_errno(error)
-        log.error("write_lost path=%r error=%s cause=%r", path, errno.errorcode[code], describe_cause(error))
+        log.error(
+            "write_lost path=%r error=%s cause=%s",
+            path,
+            errno.errorcode[code],
+            escape_name(describe_cause(error)),
+        )
         is_deleted = isinstance(error, OSError) and error.errno == errno.ESTALE
         if not (is_reported or is_deleted or self.code):
             self.code, self.first_path = code, path

@@ -27,13 +27,13 @@ def test_repeated_failure_is_counted_and_hides_no_other_cause(caplog) -> None:
         fail(errno.EIO, Unavailable("no\nowner"))
     assert (
         caplog.messages
-        == [r"request_failed op=LOOKUP path='/' pid=9 error=EIO cause='Unavailable: no\nowner'"] * LINES_MAX
+        == [r"request_failed op=LOOKUP path='/' pid=9 error=EIO cause=Unavailable: no\nowner"] * LINES_MAX
     )
     fail(errno.EIO, ValueError("other"))
     assert "other" in caplog.messages[-1]
     now = WINDOW_SECONDS
     fail(errno.EIO, Unavailable("no owner"))
-    assert caplog.messages[-1].endswith("suppressed=3")
+    assert " suppressed=3 " in caplog.messages[-1]
 
 
 def test_system_log_tolerates_a_missing_or_stuck_daemon(tmp_path, monkeypatch) -> None:
