@@ -78,6 +78,7 @@ def list_attempts(entry, empty: int) -> list:
         m.WriteMany((m.KeyWrite(key, None, 0, 0, m.ANY),)),
         m.ChangeKeys((m.KeyMutation(key, b"other", source=key),)),
         m.ChangeKeys((m.KeyMutation(b"renamed", source=key), m.KeyMutation(key))),
+        m.RetireNames((m.KeyMutation(b"renamed", source=key), m.KeyMutation(key))),
         m.JoinKeys(b"joined", b"", entry.size, entry.crc, (target,), deletes=(key,)),
         m.JoinKeys(key, b"", entry.size, entry.crc, (target,)),
         m.Restore((key,), empty),
