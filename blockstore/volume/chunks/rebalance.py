@@ -36,7 +36,7 @@ from blockstore.volume.chunks.table import ChunkTable
 REBALANCE_TASKS_MAX = 1_000
 """Limit for the fragments that one round examines, and thus for its moves."""
 RUN_SHARE_MIN = 1 / 64
-"""The fraction of a full chunk from which a chunk of the index moves."""
+"""The fraction of a full chunk from which a chunk of the index always moves."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,8 +58,13 @@ class RebalanceRound:
         loads: Mapping[DiskId, DiskLoad],
         local_disks: Collection[DiskId],
         rng: random.Random,
+        changed: int = 0,
     ) -> None:
-        """Plan the round. Replicas on `local_disks` stay on their node, because the owner reads them."""
+        """Plan the round. Replicas on `local_disks` stay on their node, because the owner reads them.
+
+        `changed` is the sequence of the last change of a key.
+        """
+        self._changed = changed
         self.moves: list[Move] = []
         self.sources = frozenset[DiskId]()
         """The disks that some fragment can leave. A small volume can still draw no move in this round."""
@@ -115,7 +120,7 @@ class RebalanceRound:
         """Return the move of a fragment to the emptiest disk that can take it, and that disk, or None."""
         entry, disk = self._table.find(chunk), source.disk_info.disk
         assert entry is not None
-        if _may_result_from_moves(entry):
+        if entry.opened >= self._changed and _may_result_from_moves(entry):
             return None
         for target in self._reachable(entry.placement, source, disks):
             if source.utilization - target.utilization <= SPREAD_MAX:
@@ -181,12 +186,15 @@ def plan_round(
     loads: Mapping[DiskId, DiskLoad],
     local_disks: Collection[DiskId],
     rng: random.Random,
+    changed: int = 0,
 ) -> RebalanceRound:
     """Plan a round for each disk class, and return the one with the most moves. No move leaves its class."""
     by_class: dict[str, dict[DiskId, DiskLoad]] = {"": {}}
     for disk, load in loads.items():
         by_class.setdefault(load.disk_info.disk_class, {})[disk] = load
-    rounds = (RebalanceRound(table, disks, members, local_disks, rng) for members in by_class.values())
+    rounds = (
+        RebalanceRound(table, disks, members, local_disks, rng, changed) for members in by_class.values()
+    )
     return max(rounds, key=lambda planned: (len(planned.moves), planned.is_possible))
 
 

@@ -493,7 +493,7 @@ class RepairDriver:
     def _plan_round(self, loads: Mapping[DiskId, DiskLoad]) -> RebalanceRound:
         disks = {disk.disk: disk for disk in topology_of(self._services.control.views).disks}
         local_disks = local_replica_disks(self._services.local_disks(), loads)
-        return plan_round(self._table, disks, loads, local_disks, self._rng)
+        return plan_round(self._table, disks, loads, local_disks, self._rng, self._owner.state.changed)
 
     def find_movable_disks(self) -> frozenset[DiskId]:
         """Return the disks from which a round could move fragments, as of the last second."""

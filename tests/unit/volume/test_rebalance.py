@@ -144,3 +144,4 @@ def test_rebalancing_does_not_chase_its_own_records(purpose, length, live_bytes,
     entry = ChunkEntry(Placement(1, 1, (1, 2)), 64 * MiB, purpose, SessionId(1), length, live_bytes)
     cluster.tables[0].open_chunk(chunk(N_CHUNKS), entry)
     assert cluster.plan()[0].is_possible == moves
+    assert RebalanceRound(cluster.tables[0], cluster.disks, cluster.loads(), (), cluster.rng, 1).is_possible
