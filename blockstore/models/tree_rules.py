@@ -14,12 +14,11 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, NoReturn, TypeVar
+from typing import Final, NamedTuple, NoReturn
 
 from blockstore.codec.messages import ABSENT, ADD, ANY, SET, KeyMutation
-from blockstore.errors import NotFound
 from blockstore.models.tree import (
     CTIME,
     LINKS,
@@ -37,8 +36,6 @@ from blockstore.models.tree import (
     reference_entry,
 )
 from blockstore.models.tree_acls import ACL_NAMES, inherit_acls, with_acl
-
-Listing = TypeVar("Listing")
 
 READ, WRITE, SEARCH = 4, 2, 1
 
@@ -146,20 +143,6 @@ class TreeTransaction:
 def refuse(code: int, path: str | None = None) -> NoReturn:
     """Raise `OSError` with this errno. A mount passes no `path`, because the kernel needs only the errno."""
     raise OSError(code, os.strerror(code), path)
-
-
-def list_if_present(list_directory: Callable[[str], Listing], path: str) -> Listing | None:
-    """List `path`, or return None if it is no longer a directory. Its contents may exist under another name.
-
-    Raises:
-        NotFound: The whole tree or snapshot was deleted.
-    """
-    try:
-        return list_directory(path)
-    except NotFound:
-        raise
-    except (FileNotFoundError, NotADirectoryError):
-        return None
 
 
 # --- permissions

@@ -25,12 +25,12 @@ from typing import NamedTuple, Protocol
 from blockstore.client.stable_file import READ_ATTEMPTS_MAX
 from blockstore.devices.sparse_file import copy_from_tree
 from blockstore.errors import BlockStoreError, Corrupt, FileChanged, NotFound
-from blockstore.models.tree_rules import list_if_present
 from blockstore.sync.entry_filter import EntryFilter
 from blockstore.sync.file_permissions import open_private, read_stale_acls, remove_stale_acls
 from blockstore.sync.filter_rules import INCLUDE_ALL, PathFilter
 from blockstore.sync.protected import StoreNotCopied, check_target, why_protected
 from blockstore.sync.small_files import SMALL_BYTES_MAX, SmallFileBatch
+from blockstore.trees.metadata import list_if_present
 
 UNFINISHED_NAME = ".blockstore-unfinished"
 TEMP_NAME = ".blockstore-draft"

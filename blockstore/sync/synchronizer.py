@@ -19,8 +19,8 @@ from enum import Enum, auto
 from functools import lru_cache, partial
 from typing import Generic, Literal, NamedTuple, TypeVar
 
-from blockstore.models.tree_rules import list_if_present
 from blockstore.sync.extraneous import Extraneous, nothing_to_copy, with_parents
+from blockstore.trees.metadata import list_if_present
 
 _CACHED_LISTINGS_MAX = 64
 

@@ -6,10 +6,12 @@ import errno
 import os
 import stat
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import TypeVar
 
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import Entry, ListKeys
+from blockstore.errors import NotFound
 from blockstore.models import tree_rules as rules
 from blockstore.models.tree import AnyPath, Inode, decode_inode, directory_prefix, inode_key, path_text
 from blockstore.models.tree_acls import effective_xattrs
@@ -20,6 +22,8 @@ from blockstore.trees.file_handle import stat_of
 from blockstore.trees.storage import LOOKUP_ATTEMPTS_MAX
 
 INODES_PER_REQUEST = 250
+Listing = TypeVar("Listing")
+
 MISSING_PATH_ERRNOS = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 
 
@@ -213,3 +217,17 @@ async def set_xattrs(
         return rules.change_xattrs(spot, tree.who, changes, time.time_ns())
 
     await apply_change(tree, judge, timeout)
+
+
+def list_if_present(list_directory: Callable[[str], Listing], path: str) -> Listing | None:
+    """List `path`, or return None if it is no longer a directory. Its contents may exist under another name.
+
+    Raises:
+        NotFound: The whole tree or snapshot was deleted.
+    """
+    try:
+        return list_directory(path)
+    except NotFound:
+        raise
+    except (FileNotFoundError, NotADirectoryError):
+        return None

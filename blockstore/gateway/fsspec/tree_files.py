@@ -24,9 +24,9 @@ from blockstore.gateway.fsspec.volume_files import FileContent, Info, Range, Raw
 from blockstore.ids import KiB, MiB
 from blockstore.models.tree import Inode
 from blockstore.models.tree_acls import inherit_acls, plan_xattr_copy
-from blockstore.models.tree_rules import check_xattrs, list_if_present
+from blockstore.models.tree_rules import check_xattrs
 from blockstore.trees.atomic_write import FILE_MODE, AtomicFileWriter, NewTreeEntry
-from blockstore.trees.metadata import MISSING_PATH_ERRNOS, TreeEntry
+from blockstore.trees.metadata import MISSING_PATH_ERRNOS, TreeEntry, list_if_present
 
 BUFFER_BYTES = 256 * KiB
 """Size of the read buffer, a compromise between sequential scans and small random reads."""

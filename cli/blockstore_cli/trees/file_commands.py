@@ -12,8 +12,7 @@ import click
 import blockstore
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.formatting import escape_name, format_size
-from blockstore.models.tree_rules import list_if_present
-from blockstore.trees.metadata import TreeEntry
+from blockstore.trees.metadata import TreeEntry, list_if_present
 from blockstore_cli.files.objects import missing_names_error
 from blockstore_cli.output import ProgressLine, confirm, format_table, print_notice, print_result
 from blockstore_cli.settings import example, settings
