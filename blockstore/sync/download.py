@@ -174,7 +174,14 @@ class _TreeDownload:
         is_top: bool = False,
     ) -> None:
         """Copy the contents and attributes of the tree directory `path` into an existing local directory."""
-        small = SmallFileBatch(self._tree, path, partial(self._write_small, path, into))
+        unverified = {entry.stat().st_ino for entry in entries}  # A batch shows which files it has read.
+
+        def write_small(name: str, result: tuple[DownloadEntry, bytes] | None) -> None:
+            if result is not None:
+                unverified.discard(result[0].stat().st_ino)
+            self._write_small(path, into, name, result)
+
+        small = SmallFileBatch(self._tree, path, write_small)
         unlisted = set[int]()  # The inode numbers of subdirectories.
         for entry in entries:
             child_target = os.path.join(into, entry.name)
@@ -191,7 +198,7 @@ class _TreeDownload:
                 else:
                     self._copy(entry, child_target, small)
         small.finish()
-        if entries and not self._is_at(path, status):  # The copy may be partial, or mix two directories.
+        if unverified and not self._is_at(path, status):  # The copy may be partial, or mix two directories.
             error = OSError(
                 errno.ESTALE, "it was renamed or removed meanwhile and must be copied again", path
             )

@@ -152,8 +152,15 @@ def test_directory_that_is_removed_after_its_lookup_is_not_listed_as_empty(tree,
 
 
 @pytest.mark.parametrize("source", ["/d", "/d/b"])
-def test_download_reports_a_directory_that_was_exchanged(tree, before_listing, tmp_path, source) -> None:
-    before_listing("/d/b", lambda: tree.exchange("/d/a", "/d/b"))
+def test_download_reports_a_directory_that_was_exchanged(tree, monkeypatch, tmp_path, source) -> None:
+    read_files = blockstore.FileTree._read_files
+
+    def exchange_and_read(self, folder, names):
+        if folder == "/d/b":
+            tree.exchange("/d/a", "/d/b")
+        return read_files(self, folder, names)
+
+    monkeypatch.setattr(blockstore.FileTree, "_read_files", exchange_and_read)
     with pytest.raises(OSError, match="renamed or removed"):
         tree.copy_out(source, tmp_path / "out")
 
