@@ -29,7 +29,7 @@ from blockstore.sync.entry_filter import EntryFilter
 from blockstore.sync.file_permissions import open_private, read_stale_acls, remove_stale_acls
 from blockstore.sync.filter_rules import INCLUDE_ALL, PathFilter
 from blockstore.sync.protected import StoreNotCopied, check_target, why_protected
-from blockstore.sync.small_files import SMALL_BYTES_MAX, SmallFileBatch
+from blockstore.sync.small_files import SMALL_BYTES_MAX, SmallFileBatch, SmallFileEntry
 from blockstore.trees.metadata import list_if_present
 
 UNFINISHED_NAME = ".blockstore-unfinished"
@@ -176,7 +176,7 @@ class _TreeDownload:
         """Copy the contents and attributes of the tree directory `path` into an existing local directory."""
         unverified = {entry.stat().st_ino for entry in entries}  # A batch shows which files it has read.
 
-        def write_small(name: str, result: tuple[DownloadEntry, bytes] | None) -> None:
+        def write_small(name: str, result: tuple[SmallFileEntry, bytes] | None) -> None:
             if result is not None:
                 unverified.discard(result[0].stat().st_ino)
             self._write_small(path, into, name, result)
@@ -277,7 +277,7 @@ class _TreeDownload:
         )  # fmt: skip
 
     def _write_small(
-        self, folder: str, target_directory: str, name: str, result: tuple[DownloadEntry, bytes] | None
+        self, folder: str, target_directory: str, name: str, result: tuple[SmallFileEntry, bytes] | None
     ) -> None:
         """Write a small file from a batch read, or download it separately if `result` is None."""
         path, target = f"{folder.rstrip('/')}/{name}", os.path.join(target_directory, name)

@@ -25,7 +25,7 @@ def test_umount_does_not_stat_mount_point(tmp_path: Path, monkeypatch: pytest.Mo
         return stat(path, *arguments, **more)
 
     monkeypatch.setattr(os, "stat", look)
-    monkeypatch.setattr(mount, "is_tree_mounted", lambda directory: True)
+    monkeypatch.setattr(mount, "read_tree_device", lambda directory: "0:0")
     monkeypatch.setattr(mount, "unmount", lambda directory, lazily: unmounted.append(directory))
     assert main.run(["umount", str(tmp_path)]) == 0
     assert (requests, unmounted) == ([], [tmp_path])
@@ -37,7 +37,7 @@ def test_busy_mount_does_not_blame_the_cluster(
     def unmount(directory: Path, lazily: bool) -> None:
         raise OSError(errno.EBUSY, os.strerror(errno.EBUSY))
 
-    monkeypatch.setattr(mount, "is_tree_mounted", lambda directory: True)
+    monkeypatch.setattr(mount, "read_tree_device", lambda directory: "0:0")
     monkeypatch.setattr(mount, "unmount", unmount)
     assert main.run(["umount", str(tmp_path)]) == 75
     message = capsys.readouterr().err
@@ -53,7 +53,7 @@ def test_lost_changes_are_reported(
         if is_busy:
             raise OSError(errno.EBUSY, os.strerror(errno.EBUSY))
 
-    monkeypatch.setattr(mount, "is_tree_mounted", lambda directory: True)
+    monkeypatch.setattr(mount, "read_tree_device", lambda directory: "0:0")
     monkeypatch.setattr(mount, "sync_mount", lambda *_: errno.EIO)
     monkeypatch.setattr(mount, "unmount", unmount)
     assert main.run(["umount", str(tmp_path)])
