@@ -68,6 +68,13 @@ def test_reports_that_overtake_an_own_commit_are_judged_after_it() -> None:
             assert names.grant(B, 7, 12, None, 0.5, 1.5) == 0
 
 
+def test_report_of_a_known_version_is_confirmed_during_an_own_change() -> None:
+    names = with_name(version=12)
+    with names.changing(A, B):
+        names.on_report([(A, 12)], 12, 0.5)
+        assert names.find_confirmed(0.5) == 12
+
+
 def test_outdated_name_stays_outdated_when_the_kernel_moves_it() -> None:
     names = with_name()
     names.on_report([(A, 11)], 11, 0.5)

@@ -59,7 +59,9 @@ class Owner:
             control_record=SimpleNamespace(
                 current=lambda: SimpleNamespace(journal=(), unconfirmed=()), retains=lambda *_: False
             ),
-            core=SimpleNamespace(epoch=1, journal=SimpleNamespace(chunk=None), state=SimpleNamespace(changed=0)),
+            core=SimpleNamespace(
+                epoch=1, journal=SimpleNamespace(chunk=None), state=SimpleNamespace(changed=0)
+            ),
             garbage=SimpleNamespace(is_waiting=lambda *_: False),
         )  # fmt: skip
         checkpointer = SimpleNamespace(chunks_on_disk=lambda _: frozenset(), on_placed=lambda: None)

@@ -105,6 +105,8 @@ class KernelNames:
         if changed is None:
             changed = dict.fromkeys((*self._names, *held), UNKNOWN_CHANGE).items()
         for key, last in changed:
+            if key in self._names and last <= self._names[key].version:
+                continue
             if key in held:
                 held[key].reports.append((key, last, self.sequence))
             elif key in self._names:
