@@ -2,8 +2,8 @@
 
 Entries are removed bottom-up and every commit leaves the tree consistent, so an interrupted removal can be
 repeated. Entries that other clients create concurrently are removed in further passes. After `PASSES_MAX`
-passes, the removal fails with `ENOTEMPTY`. A directory that is renamed meanwhile keeps its remaining entries,
-and so does one that takes its name.
+passes, the removal fails with `ENOTEMPTY`. A directory that is moved out of the removed path meanwhile keeps
+its remaining entries, and a directory that takes that path is left alone.
 """
 
 from __future__ import annotations
