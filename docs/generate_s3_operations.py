@@ -26,15 +26,14 @@ ALIASES: Final = {
 
 _ABSENT: Final = "Always reports that no configuration exists."
 _NOTHING_TO_DELETE: Final = "Succeeds, because no such configuration exists."
+_SEE_BLOCKS: Final = "See [Blocking public access](../guides/s3-access.md#blocking-public-access)."
 NOTES: Final = {
     "CopyObject": "Within a bucket, the copy shares the source's data.",
-    "CreateBucket": "Uses the default storage policy. Tags and Object Lock follow in separate steps.",
+    "CreateBucket": "Uses the default storage policy. Tags, ownership and Object Lock follow separately.",
     "CreateMultipartUpload": "Every node must run release 0.2.0 or later.",
     "DeleteBucket": "The bucket must have no objects, versions, delete markers or snapshots.",
     "DeleteBucketEncryption": "Succeeds and changes nothing.",
     "DeleteBucketLifecycle": "Removes all expiry rules of the bucket.",
-    "DeleteBucketOwnershipControls": _NOTHING_TO_DELETE,
-    "DeletePublicAccessBlock": _NOTHING_TO_DELETE,
     "DeleteBucketReplication": _NOTHING_TO_DELETE,
     "DeleteBucketWebsite": _NOTHING_TO_DELETE,
     "DeleteObject": "Atomic. In a versioned bucket, a version ID needs `write`.",
@@ -53,7 +52,8 @@ NOTES: Final = {
     "GetBucketLifecycleConfiguration": "Existing rules need a key.",
     "PutBucketLifecycleConfiguration": "Replaces all expiry rules. See [Lifecycle rules](#lifecycle-rules).",
     "GetBucketLocation": "Always empty, which means `us-east-1`.",
-    "GetBucketOwnershipControls": _ABSENT,
+    "GetBucketOwnershipControls": "An existing configuration needs a key.",
+    "PutBucketOwnershipControls": _SEE_BLOCKS,
     "GetBucketPolicyStatus": "Reports whether this gateway serves any part of the bucket without a key.",
     "GetBucketReplication": _ABSENT,
     "PutBucketTagging": "Replaces all tags. A bucket can have 50 tags, of up to 48 KiB in total.",
@@ -67,7 +67,8 @@ NOTES: Final = {
     "PutObjectLegalHold": "Releasing a hold needs `write`.",
     "GetObjectAttributes": "Lists up to 1,000 parts per page. A policy or ACL does not make it public.",
     "PutObjectTagging": "Replaces all tags. Keeps the ETag and the modification time, and copies no data.",
-    "GetPublicAccessBlock": _ABSENT,
+    "GetPublicAccessBlock": "An existing configuration needs a key.",
+    "PutPublicAccessBlock": _SEE_BLOCKS,
     "HeadBucket": "Reports the region `us-east-1`.",
     "ListBuckets": "Pages with `max-buckets`. Nodes before release 0.3.0 report 1970 as the creation date.",
     "ListMultipartUploads": "Sorted by key, and then by the time at which the upload began.",

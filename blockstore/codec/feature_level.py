@@ -32,13 +32,14 @@ LEVELS: Final = {
     ),
     7: (
         "Floors of open journal chunks; reports of unreadable fragment files and of refused clients; "
-        "cache leases; the hosts and processes of mounts."
+        "cache leases; the hosts and processes of mounts; public access blocks and ownership controls."
     ),
 }
 
 LEVEL: Final = max(LEVELS)
 """The feature level of this release."""
 
+LEVEL_WITH_ACCESS_BLOCKS: Final = 7
 LEVEL_WITH_ARCHIVES: Final = 5
 LEVEL_WITH_ARCHIVE_CHECKS: Final = 6
 LEVEL_WITH_AUDIT: Final = 5

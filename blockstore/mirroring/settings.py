@@ -12,7 +12,16 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from blockstore.codec.messages import EXPIRY_SETTING, SETTING_NAMES, MirroredSetting, RoleState, SettingsBase
+from blockstore.codec.access_blocks import is_forbidden_by
+from blockstore.codec.messages import (
+    ACCESS_SETTINGS,
+    EXPIRY_SETTING,
+    RESTRICTING_SETTINGS,
+    SETTING_NAMES,
+    MirroredSetting,
+    RoleState,
+    SettingsBase,
+)
 from blockstore.codec.mirrored_settings import MIRRORED_SETTINGS, SCHEDULE_SETTING, digest_setting
 from blockstore.errors import BlockStoreError
 from blockstore.expiry.rules import Expiry, decode_rules
@@ -71,7 +80,7 @@ def next_step(
     differing = find_differing(local, source)
     if base.generation != role.generation:
         base = _begin_generation(base, local, source, role)
-    for name in differing:
+    for name in sorted(differing, key=lambda name: _rank(source.values[name])):
         ours, theirs = local.values[name], source.values[name]
         if name not in skipped and (resets or _may_replace(base, ours)):
             unconfirmed = replace(ours, is_disabled=True), replace(theirs, is_disabled=True)
@@ -86,6 +95,29 @@ def next_step(
             return SettingsStep(base, replace(ours, is_disabled=True))  # The source may have removed a rule.
     source_rules = digest_setting(source.values[EXPIRY_SETTING])
     return SettingsStep(replace(base, differing=differing, source_rules=source_rules))
+
+
+def _rank(setting: MirroredSetting) -> int:
+    """Order the changes so that public access never meets a restriction that the source does not have."""
+    if setting.name in ACCESS_SETTINGS and setting.value is not None and not setting.is_disabled:
+        return 2
+    return 1 if setting.name in RESTRICTING_SETTINGS else 0
+
+
+def has_restrictions(side: SideSettings) -> bool:
+    """Return True if a setting forbids a public policy or ACL."""
+    return any(
+        is_forbidden_by(access, name, value.decode(errors="replace"))
+        for name in RESTRICTING_SETTINGS
+        if (value := side.values[name].value) is not None
+        for access in ACCESS_SETTINGS
+    )
+
+
+def without_restrictions(side: SideSettings) -> SideSettings:
+    """Return the settings as a site below feature level 7 sees them."""
+    unset = {name: MirroredSetting(name) for name in RESTRICTING_SETTINGS}
+    return SideSettings({**side.values, **unset}, side.base, side.revision)
 
 
 def _begin_generation(

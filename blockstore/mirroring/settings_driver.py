@@ -18,7 +18,7 @@ from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.client.volume_roles import fetch_role
 from blockstore.client.volume_settings import SETTINGS_BY_KIND, change_setting, fetch_setting
-from blockstore.codec.feature_level import LEVEL_WITH_SITES
+from blockstore.codec.feature_level import LEVEL_WITH_ACCESS_BLOCKS, LEVEL_WITH_SITES
 from blockstore.codec.messages import (
     EXPIRY_SETTING,
     ChangeMirrorSettings,
@@ -43,7 +43,7 @@ from blockstore.mirroring import settings, site_requests
 from blockstore.mirroring.settings import SettingsStep, SideSettings
 
 STEPS_MAX: Final = 40
-"""Copying all settings takes ten steps. The rest are for conflicts with other copiers."""
+"""Copying all settings takes twelve steps. The rest are for conflicts with other copiers."""
 
 
 async def sync_settings(
@@ -94,6 +94,7 @@ async def _follow(
     for _ in range(STEPS_MAX):
         # The base is read first, so that its revision fences a copier that has older values of the source.
         ours, theirs = await fetch_side(local, timeout), await fetch_side(peer, timeout)
+        theirs = await _limit_to_level(local, theirs, timeout, resets=resets)
         if not resets and await _would_prune_own_snapshots(local, ours, theirs, timeout):
             skipped.add(SCHEDULE_SETTING)
         step = settings.next_step(ours, theirs, role, skipped, resets=resets)
@@ -113,6 +114,19 @@ async def _follow(
         if step.setting is None:
             return
     raise in_use(f"Other clients kept changing the settings of {local.name!r}.")
+
+
+async def _limit_to_level(
+    local: VolumeSession, theirs: SideSettings, timeout: TimeLimit, *, resets: bool
+) -> SideSettings:
+    """Omit the settings whose names the local nodes would refuse, even in a base."""
+    if resets and settings.has_restrictions(theirs):
+        feature = f"the public access block or ownership controls of {local.name!r}"
+        await local.cluster.require_level(LEVEL_WITH_ACCESS_BLOCKS, feature, timeout)
+    limited = settings.without_restrictions(theirs)
+    if limited == theirs or await local.cluster.supports_level(LEVEL_WITH_ACCESS_BLOCKS, timeout):
+        return theirs
+    return limited
 
 
 async def _would_prune_own_snapshots(

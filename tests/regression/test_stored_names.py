@@ -51,6 +51,7 @@ ENCODED_BY_NAME: dict[str, type] = {
 }
 
 APPENDED_FIELDS = {
+    "backup version": ["restrictions"],
     "backup version set": ["archives"],
     "node.json disk": ["removing"],
     "durability assumptions": ["machine_failures_a_year"],

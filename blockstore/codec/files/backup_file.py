@@ -12,7 +12,7 @@ from __future__ import annotations
 import hmac
 import struct
 import sys
-from typing import Final, Literal
+from typing import Final, Literal, TypeVar
 
 import msgspec
 from cryptography.exceptions import InvalidTag
@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from blockstore.codec.access_key import is_access_key
 from blockstore.codec.decode_errors import MALFORMED
+from blockstore.codec.messages import RESTRICTING_SETTINGS
 from blockstore.errors import Corrupt, UnknownFormat
 from blockstore.formatting import format_time_of_day
 from blockstore.ids import KiB, MiB
@@ -239,6 +240,8 @@ class VersionRecord(msgspec.Struct, frozen=True):
     volume_settings: dict[str, bytes] = msgspec.field(default_factory=dict)
     """The volume's quota and expiry rules, as the volume stores them. From release 0.3.0 on."""
     versioning: str = ""  # "enabled", "suspended" or "locked" for a versioned bucket. From release 0.4.0 on.
+    restrictions: tuple[SavedSetting, ...] = ()
+    """Only in files: those `settings` that releases before 0.5.0 would fail to restore."""
 
 
 class PruneMark(msgspec.Struct, frozen=True):
@@ -337,6 +340,7 @@ class ArchiveManifest(msgspec.Struct, frozen=True):
     volume_settings: dict[str, bytes]
     schedule: SavedSchedule | None
     logs_deletes: bool
+    restrictions: tuple[SavedSetting, ...] = ()  # As in `VersionRecord`.
 
 
 _manifest = msgspec.msgpack.Decoder(ArchiveManifest).decode
@@ -347,8 +351,27 @@ _set = msgspec.msgpack.Decoder(VersionSet).decode
 _successor = msgspec.msgpack.Decoder(SuccessorCluster).decode
 _mark = msgspec.msgpack.Decoder(PruneMark).decode
 _digests = msgspec.msgpack.Decoder(list[bytes]).decode
-encode = msgspec.msgpack.Encoder().encode
-"""Encodes a frame body: a list of items, a directory or a version."""
+_encode = msgspec.msgpack.Encoder().encode
+_WithSettings = TypeVar("_WithSettings", VersionRecord, ArchiveManifest)
+
+
+def encode(body: object) -> bytes:
+    """Encode a frame body, such as a list of items, a directory or a version."""
+    if isinstance(body, VersionRecord | ArchiveManifest):
+        settings = (*body.settings, *body.restrictions)
+        body = msgspec.structs.replace(
+            body,
+            settings=tuple(setting for setting in settings if setting.name not in RESTRICTING_SETTINGS),
+            restrictions=tuple(setting for setting in settings if setting.name in RESTRICTING_SETTINGS),
+        )
+    return _encode(body)
+
+
+def _merge_restrictions(record: _WithSettings) -> _WithSettings:
+    if not record.restrictions:
+        return record
+    settings = sorted((*record.settings, *record.restrictions), key=lambda setting: setting.name)
+    return msgspec.structs.replace(record, settings=tuple(settings), restrictions=())
 
 
 def decode_items(body: bytes, where: str) -> list[ListingEntry]:
@@ -368,7 +391,7 @@ def decode_directory(body: bytes, where: str) -> ListingDirectory:
 
 def decode_version(body: bytes, where: str) -> VersionRecord:
     try:
-        return _version(body)
+        return _merge_restrictions(_version(body))
     except MALFORMED as error:
         raise Corrupt(where, str(error)) from None
 
@@ -399,7 +422,7 @@ def decode_successor(body: bytes, where: str) -> SuccessorCluster:
 def decode_archive_manifest(body: bytes, where: str) -> ArchiveManifest:
     """Decode the manifest of an archive, or raise `Corrupt`."""
     try:
-        return _manifest(body)
+        return _merge_restrictions(_manifest(body))
     except MALFORMED as error:
         raise Corrupt(where, str(error)) from None
 

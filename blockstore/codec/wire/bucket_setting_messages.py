@@ -8,7 +8,10 @@ from __future__ import annotations
 from blockstore.codec.wire.general_messages import Request, WireStruct
 from blockstore.ids import RequestId, VolumeId
 
-SETTING_NAMES = ("acl", "cors", "policy", "tags")
+OWNERSHIP_SETTING, ACCESS_BLOCK_SETTING = "ownership", "public-access-block"
+SETTING_NAMES = ("acl", "cors", OWNERSHIP_SETTING, "policy", ACCESS_BLOCK_SETTING, "tags")
+RESTRICTING_SETTINGS = (OWNERSHIP_SETTING, ACCESS_BLOCK_SETTING)
+"""The settings that can forbid public access (`codec/access_blocks.py`). They need feature level 7."""
 ACCESS_SETTINGS = ("acl", "policy")
 """The settings that can make a bucket public."""
 EDITABLE_SETTINGS = ("tags",)
@@ -19,7 +22,7 @@ SETTING_BYTES_MAX = 48 * 1_024
 
 class BucketSettingView(WireStruct, frozen=True):
     name: str
-    value: str  # JSON text that only gateways interpret.
+    value: str  # JSON text. Nodes interpret only that of `RESTRICTING_SETTINGS`.
     is_disabled: bool
 
 

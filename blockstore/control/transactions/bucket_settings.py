@@ -7,7 +7,8 @@ deletion of a bucket removes every setting's key unconditionally (`deleted_paren
 
 from __future__ import annotations
 
-from blockstore.codec.feature_level import LEVEL_WITH_BUCKET_SETTINGS
+from blockstore.codec.access_blocks import find_conflicting_setting
+from blockstore.codec.feature_level import LEVEL_WITH_ACCESS_BLOCKS, LEVEL_WITH_BUCKET_SETTINGS
 from blockstore.codec.files.control_record import (
     BucketSettingRecord,
     Transaction,
@@ -15,7 +16,9 @@ from blockstore.codec.files.control_record import (
     encode_record,
 )
 from blockstore.codec.messages import (
+    ACCESS_SETTINGS,
     EDITABLE_SETTINGS,
+    RESTRICTING_SETTINGS,
     SETTING_BYTES_MAX,
     SETTING_NAMES,
     BucketSettings,
@@ -31,6 +34,7 @@ from blockstore.runtime.roles import check_role
 
 TOTAL_BYTES_MAX = 32 * 1_024 * 1_024
 """The limit for the settings of all buckets. Concurrent changes can each exceed it by one value."""
+_EXCLUSIVE_SETTINGS = (*ACCESS_SETTINGS, *RESTRICTING_SETTINGS)
 
 
 def check_may_change(peer: Peer, name: str) -> None:
@@ -81,8 +85,29 @@ def set_setting(views: Views, message: SetBucketSetting) -> Transaction | None:
             f"The settings of all buckets can take at most {TOTAL_BYTES_MAX:,} bytes. Delete or shorten "
             "other settings first."
         )
+    if message.name in RESTRICTING_SETTINGS:
+        views.require_level(LEVEL_WITH_ACCESS_BLOCKS, f"the {message.name} setting")
+    if message.name in _EXCLUSIVE_SETTINGS and not message.is_disabled:
+        _exclude_conflicts(draft, views, message.bucket, record)
     draft.put(key, record)
     return draft.finish(message.request)
+
+
+def _exclude_conflicts(
+    draft: TransactionBuilder, views: Views, bucket: str, record: BucketSettingRecord
+) -> None:
+    """Refuse to combine public access with a setting that forbids it, also if both are set concurrently."""
+    for name in _EXCLUSIVE_SETTINGS:
+        draft.rely_on(bucket_setting_key(record.volume, name))
+    settings = get_settings(views, bucket, record.volume).settings
+    enabled = {setting.name: setting.value for setting in settings if not setting.is_disabled}
+    if other := find_conflicting_setting(record.name, record.value, enabled):
+        remedy = {"acl": "Set the ACL to private", "policy": "Delete the policy"}.get(other)
+        raise InvalidRequest(
+            f"Bucket {bucket!r} is public, which this {record.name} setting would forbid. {remedy} first."
+            if remedy
+            else f"The {other} setting of bucket {bucket!r} forbids a public {record.name}. Change it first."
+        )
 
 
 def _check_bucket(views: Views, bucket: str, volume: VolumeId) -> None:

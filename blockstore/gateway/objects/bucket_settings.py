@@ -1,4 +1,4 @@
-"""A cache of the S3 settings of buckets: `acl`, `cors`, `policy` and `tags`.
+"""A cache of the S3 settings of buckets, such as `cors`, `policy` and `tags`.
 
 A change through this process takes effect immediately, and any other change within `CACHE_SECONDS`. If the
 control plane does not respond, cached settings stay in effect for as long as cached access keys do.
@@ -53,6 +53,7 @@ class _Entry:
     received: float = -math.inf  # when its response arrived
     refresh_at: float = -math.inf
     recheck_at: float = -math.inf
+    outage_retry_at: float = -math.inf  # until when `find_last_known` sends no request
     error: BlockStoreError | None = None  # raised in place of `settings` until `refresh_at`
     refreshing: trio.Lock = field(default_factory=trio.Lock)
 
@@ -92,6 +93,21 @@ class BucketSettingsCache:
                 if trio.current_time() >= entry.refresh_at:
                     await self._refresh(bucket, entry)
         return entry.result()
+
+    async def find_last_known(self, bucket: OpenBucket) -> Mapping[str, BucketSetting]:
+        """Return the settings like `find`, but keep cached ones through an outage of any length."""
+        entry = self._entry_of(bucket)
+        if entry.confirmed == -math.inf:
+            return await self.find(bucket)
+        if trio.current_time() >= entry.outage_retry_at:
+            with trio.move_on_after(RENEWAL_SECONDS):
+                try:
+                    return await self.find(bucket)
+                except BlockStoreError as error:
+                    if not error.retry:
+                        raise
+            entry.outage_retry_at = trio.current_time() + RETRY_SECONDS
+        return entry.settings
 
     async def recheck(self, bucket: OpenBucket) -> Mapping[str, BucketSetting]:
         """Return the settings before a refusal. They are fetched again, at most once a second per bucket."""

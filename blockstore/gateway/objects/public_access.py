@@ -2,7 +2,8 @@
 
 There are three sources: `--public BUCKET`, the bucket's policy and the bucket's ACL. The last two apply only
 on a gateway with `--allow-public-policies`. None of them includes snapshots. A setting that is disabled, or
-that this release cannot parse, grants nothing.
+that this release cannot parse, grants nothing. A public access block that forbids policies also overrides
+`--public`.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from collections.abc import Collection, Mapping
 from functools import lru_cache
 from typing import Final
 
+from blockstore.codec.access_blocks import is_forbidden_by
 from blockstore.errors import InvalidRequest
 from blockstore.gateway.objects.bucket_policy import (
     ALL_READS,
@@ -44,17 +46,22 @@ class PublicAccess:
     async def is_public(self, bucket: OpenBucket) -> bool:
         """Return True if this gateway serves any part of the bucket without a key. The answer is cached."""
         if bucket.session.name in self.buckets:
-            return True
+            return bool(self.statements(bucket, await self.settings.find_last_known(bucket)))
         return self.allows_policies and bool(self.statements(bucket, await self.settings.find(bucket)))
+
+    async def is_option_blocked(self, bucket: OpenBucket) -> bool:
+        """Return True if the bucket's public access block overrides `--public`. The answer is cached."""
+        return find_restriction(POLICY_SETTING, await self.settings.find_last_known(bucket)) is not None
 
     async def allows(self, bucket: OpenBucket, read: PublicRead) -> bool:
         """Return True if everybody may perform the read. Cached settings are rechecked before a refusal."""
         for lookup in (self.settings.find, self.settings.recheck):
-            settings = await lookup(bucket) if self.allows_policies else {}
+            settings = await (lookup if self.allows_policies else self._find_for_option)(bucket)
             if any(statement.allows(read) for statement in self.statements(bucket, settings)):
                 return True
             if (
-                has_public_acl(settings)
+                self.allows_policies
+                and has_public_acl(settings)
                 and ALL_READS.allows(read)
                 and await bucket.fetch_versioning() is None
             ):
@@ -64,15 +71,20 @@ class PublicAccess:
     async def fetch_is_object_public(self, bucket: OpenBucket, name: str) -> bool:
         """Return True if, by the current settings, everybody may get the object from this gateway."""
         depends_on_settings = self.allows_policies and bucket.session.name not in self.buckets
-        settings = await self.settings.fetch(bucket) if depends_on_settings else {}
+        settings = await (self.settings.fetch if depends_on_settings else self._find_for_option)(bucket)
         read = PublicRead(GET_OBJECT, name)
         return any(statement.allows(read) for statement in self.statements(bucket, settings))
+
+    async def _find_for_option(self, bucket: OpenBucket) -> Mapping[str, BucketSetting]:
+        return await self.settings.find_last_known(bucket) if bucket.session.name in self.buckets else {}
 
     def statements(
         self, bucket: OpenBucket, settings: Mapping[str, BucketSetting]
     ) -> tuple[PolicyStatement, ...]:
         """Return the statements that are in force on this gateway for a bucket with these settings."""
         name = bucket.session.name
+        if find_restriction(POLICY_SETTING, settings):
+            return (READ_EVERYTHING,) if self.allows_policies and has_public_acl(settings) else ()
         if not self.allows_policies:
             return (READ_EVERYTHING,) if name in self.buckets else ()
         policy = settings.get(POLICY_SETTING)
@@ -80,8 +92,18 @@ class PublicAccess:
         return (READ_EVERYTHING, *stored) if name in self.buckets or has_public_acl(settings) else stored
 
 
+def find_restriction(access: str, settings: Mapping[str, BucketSetting]) -> str | None:
+    """Return the name of a setting that forbids `access`, which is `ACL_SETTING` or `POLICY_SETTING`."""
+    for name, setting in settings.items():
+        if not setting.is_disabled and is_forbidden_by(access, name, setting.value):
+            return name
+    return None
+
+
 def has_public_acl(settings: Mapping[str, BucketSetting]) -> bool:
-    """Return True if the bucket's ACL is `public-read` and is not disabled."""
+    """Return True if the bucket's ACL is `public-read` and is neither disabled nor forbidden."""
+    if find_restriction(ACL_SETTING, settings):
+        return False
     acl = settings.get(ACL_SETTING)
     return acl is not None and not acl.is_disabled and acl.value == PUBLIC_READ_VALUE
 

@@ -53,7 +53,9 @@ _OPERATION_PARAMETERS: Final = {
     "DeleteBucketEncryption": {"encryption"},
     "PutBucketLifecycleConfiguration": {"lifecycle"},
     "DeleteBucketLifecycle": {"lifecycle"},
+    "PutBucketOwnershipControls": {"ownershipControls"},
     "DeleteBucketOwnershipControls": {"ownershipControls"},
+    "PutPublicAccessBlock": {"publicAccessBlock"},
     "DeletePublicAccessBlock": {"publicAccessBlock"},
     "DeleteBucketReplication": {"replication"},
     "DeleteBucketWebsite": {"website"},
@@ -77,9 +79,10 @@ _COMMON_HEADERS: Final = {
     # Their values are checked separately.
     "x-amz-acl", BUCKET_LOCK_HEADER, BYPASS_HEADER, "x-amz-tagging", "x-amz-metadata-directive",
     "x-amz-checksum-type", "x-amz-tagging-directive", *_ALGORITHM_HEADERS, *_OWNER_HEADERS,
+    "x-amz-object-ownership",
     # They make no difference in a store without billing, storage classes, annotations or MFA.
     "x-amz-checksum-mode", "x-amz-mfa",
-    "x-amz-object-annotation-directive", "x-amz-object-ownership", "x-amz-request-payer",
+    "x-amz-object-annotation-directive", "x-amz-request-payer",
     "x-amz-storage-class",
 }  # fmt: skip
 _CONDITIONS: Final = {"if-match", "if-none-match", "if-unmodified-since"}
@@ -108,6 +111,8 @@ _OPERATION_HEADERS: Final = {
     "CreateMultipartUpload": _CONDITIONS | LOCK_HEADERS | {ENCRYPTION_HEADER},
     "UploadPart": _BODY_HEADERS | {ENCRYPTION_HEADER},
     "PutBucketEncryption": _BODY_HEADERS,
+    "PutBucketOwnershipControls": _BODY_HEADERS,
+    "PutPublicAccessBlock": _BODY_HEADERS,
     "PutBucketCors": _BODY_HEADERS,
     "PutBucketLifecycleConfiguration": _BODY_HEADERS | {TRANSITION_MINIMUM_HEADER},
     "UploadPartCopy": _COPY_HEADERS | {f"{COPY_SOURCE}-range", ENCRYPTION_HEADER},

@@ -16,6 +16,7 @@ _CODES_BY_STATUS: Final = {
     "EntityTooSmall IncompleteBody InvalidArgument InvalidBucketName InvalidDigest InvalidPart "
     "InvalidPartOrder InvalidRequest InvalidURI KeyTooLongError MalformedTrailerError MalformedXML "
     "InvalidRetentionPeriod MalformedACLError MalformedPolicy "
+    "AccessControlListNotSupported InvalidBucketAclWithObjectOwnership "
     "InvalidTag MaxMessageLengthExceeded MetadataTooLarge XAmzContentSHA256Mismatch "
     "BadRequest InvalidPolicyDocument MalformedPOSTRequest MaxPostPreDataLengthExceededError",
     403: "AccessDenied AccessForbidden InvalidAccessKeyId QuotaExceeded RequestTimeTooSkewed "

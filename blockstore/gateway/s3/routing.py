@@ -42,6 +42,8 @@ class S3Operation(Enum):
     GET_BUCKET_NOTIFICATION = "GetBucketNotificationConfiguration", "anybody"
     GET_BUCKET_REQUEST_PAYMENT = "GetBucketRequestPayment", "anybody"
     PUT_BUCKET_ACL = "PutBucketAcl", "write"
+    PUT_BUCKET_OWNERSHIP_CONTROLS = "PutBucketOwnershipControls", "write"
+    PUT_PUBLIC_ACCESS_BLOCK = "PutPublicAccessBlock", "write"
     PUT_BUCKET_POLICY = "PutBucketPolicy", "write"
     DELETE_BUCKET_POLICY = "DeleteBucketPolicy", "write"
     GET_BUCKET_POLICY_STATUS = "GetBucketPolicyStatus", "read"
@@ -121,6 +123,8 @@ _OPERATIONS: Final = {
     ("bucket", "GET", "notification"): S3Operation.GET_BUCKET_NOTIFICATION,
     ("bucket", "GET", "requestPayment"): S3Operation.GET_BUCKET_REQUEST_PAYMENT,
     ("bucket", "PUT", "acl"): S3Operation.PUT_BUCKET_ACL,
+    ("bucket", "PUT", "ownershipControls"): S3Operation.PUT_BUCKET_OWNERSHIP_CONTROLS,
+    ("bucket", "PUT", "publicAccessBlock"): S3Operation.PUT_PUBLIC_ACCESS_BLOCK,
     ("bucket", "PUT", "policy"): S3Operation.PUT_BUCKET_POLICY,
     ("bucket", "DELETE", "policy"): S3Operation.DELETE_BUCKET_POLICY,
     ("bucket", "GET", "policyStatus"): S3Operation.GET_BUCKET_POLICY_STATUS,

@@ -19,8 +19,8 @@ from blockstore.gateway.objects.public_access import PublicAccess
 from blockstore.gateway.objects.reading import VersionIsMarker
 from blockstore.gateway.objects.upload_buffer import UploadBudget
 from blockstore.gateway.s3.allow_list import is_presigned_header
-from blockstore.gateway.s3.auth import acls, policies
-from blockstore.gateway.s3.auth.authorization import UPLOADS_WITH_ACL, check_allowed
+from blockstore.gateway.s3.auth import access_blocks, acls, policies
+from blockstore.gateway.s3.auth.authorization import UPLOADS_WITH_ACL, check_allowed, find_public_bucket
 from blockstore.gateway.s3.auth.signature import FormSignature, SignatureV2, SignatureV4, parse_signature
 from blockstore.gateway.s3.body import EMPTY_BODY_CHECKSUMS
 from blockstore.gateway.s3.buckets import lifecycle, list_buckets, list_objects, tagging
@@ -72,6 +72,8 @@ _WITH_BODY = (
     S3Operation.PUT_OBJECT_LOCK,
     S3Operation.PUT_RETENTION,
     S3Operation.PUT_LEGAL_HOLD,
+    S3Operation.PUT_PUBLIC_ACCESS_BLOCK,
+    S3Operation.PUT_BUCKET_OWNERSHIP_CONTROLS,
 )
 """These operations cannot be retried, because a body can be read only once."""
 _REPORTING_ENCRYPTION = (
@@ -120,8 +122,6 @@ class S3Service:
             S3Operation.HEAD_BUCKET: partial(of_buckets.head_bucket, buckets=buckets),
             S3Operation.DELETE_BUCKET: partial(of_buckets.delete_bucket, buckets=buckets),
             S3Operation.DELETE_BUCKET_ENCRYPTION: delete_absent_setting,
-            S3Operation.DELETE_BUCKET_OWNERSHIP_CONTROLS: delete_absent_setting,
-            S3Operation.DELETE_PUBLIC_ACCESS_BLOCK: delete_absent_setting,
             S3Operation.DELETE_BUCKET_REPLICATION: delete_absent_setting,
             S3Operation.DELETE_BUCKET_WEBSITE: delete_absent_setting,
             S3Operation.GET_BUCKET_ENCRYPTION: partial(
@@ -135,8 +135,6 @@ class S3Service:
             S3Operation.GET_BUCKET_NOTIFICATION: get_fixed_setting,
             S3Operation.GET_BUCKET_REQUEST_PAYMENT: get_fixed_setting,
             S3Operation.GET_BUCKET_LOCATION: get_fixed_setting,
-            S3Operation.GET_BUCKET_OWNERSHIP_CONTROLS: get_fixed_setting,
-            S3Operation.GET_PUBLIC_ACCESS_BLOCK: get_fixed_setting,
             S3Operation.GET_BUCKET_REPLICATION: get_fixed_setting,
             S3Operation.GET_BUCKET_WEBSITE: get_fixed_setting,
         }
@@ -151,6 +149,14 @@ class S3Service:
             S3Operation.PUT_BUCKET_ACL: partial(acls.put_bucket_acl, access=access),
             S3Operation.PUT_BUCKET_POLICY: partial(policies.put_policy, access=access),
             S3Operation.PUT_OBJECT_ACL: partial(acls.put_object_acl, access=access),
+            S3Operation.GET_BUCKET_OWNERSHIP_CONTROLS: partial(access_blocks.get_ownership, access=access),
+            S3Operation.PUT_BUCKET_OWNERSHIP_CONTROLS: partial(access_blocks.put_ownership, access=access),
+            S3Operation.DELETE_BUCKET_OWNERSHIP_CONTROLS: partial(
+                access_blocks.delete_ownership, access=access
+            ),
+            S3Operation.GET_PUBLIC_ACCESS_BLOCK: partial(access_blocks.get_block, access=access),
+            S3Operation.PUT_PUBLIC_ACCESS_BLOCK: partial(access_blocks.put_block, access=access),
+            S3Operation.DELETE_PUBLIC_ACCESS_BLOCK: partial(access_blocks.delete_block, access=access),
             S3Operation.GET_BUCKET_TAGGING: partial(tagging.get_tags, settings=settings),
             S3Operation.PUT_BUCKET_TAGGING: partial(tagging.put_tags, settings=settings),
             S3Operation.DELETE_BUCKET_TAGGING: partial(tagging.delete_tags, settings=settings),
@@ -234,6 +240,8 @@ class S3Service:
             await self._local_endpoints.check_unambiguous(call)
         operation = operation_of(call)
         question = check_allowed(operation, call, self._public, allows_policies=self._access.allows_policies)
+        if self._public and await self._is_blocked(operation, call):
+            question = check_allowed(operation, call, (), allows_policies=self._access.allows_policies)
         if question is not None:
             await policies.check_policy(call, question, self._buckets, self._access)
         if operation.changes and ENCRYPTION_HEADER in call.headers:
@@ -260,6 +268,15 @@ class S3Service:
         if self._has_encrypted_disks and operation in _REPORTING_ENCRYPTION:
             response.headers[ENCRYPTION_HEADER] = AES256
         return response
+
+    async def _is_blocked(self, operation: S3Operation, call: S3Request) -> bool:
+        """Return True if the request relies on `--public`, and a public access block overrides that."""
+        if (name := find_public_bucket(operation, call, self._public)) is None:
+            return False
+        try:
+            return await self._buckets.use(name, self._access.is_option_blocked, is_repeatable=True)
+        except NotFound:
+            return False  # The handler reports the missing bucket.
 
     async def _check_and_run(
         self, operation: S3Operation, call: S3Request, bucket: OpenBucket

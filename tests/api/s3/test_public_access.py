@@ -10,10 +10,13 @@ import trio
 
 from blockstore import aio
 from blockstore.client.bucket_settings import set_bucket_setting
+from blockstore.control.transactions import bucket_settings
 from tests.support.s3 import harness
 from tests.support.s3.forms import post_form, presign
 from tests.support.s3.harness import PUBLIC, raises_s3_error, send
 
+FLAGS = ("BlockPublicAcls", "IgnorePublicAcls", "BlockPublicPolicy", "RestrictPublicBuckets")
+ENFORCED = {"Rules": [{"ObjectOwnership": "BucketOwnerEnforced"}]}
 READ_ACTIONS = ["s3:GetObject", "s3:ListBucket", "s3:ListBucketVersions", "s3:GetBucketLocation"]
 
 
@@ -217,3 +220,80 @@ def test_object_acl_must_agree_with_the_bucket(s3, port, store, bucket, name):
     store.create_bucket(PUBLIC)
     for acl in ("public-read", "private"):
         s3.put_object(Bucket=PUBLIC, Key="new", ACL=acl)
+
+
+def block(s3, name, *flags):
+    s3.put_public_access_block(Bucket=name, PublicAccessBlockConfiguration=dict.fromkeys(flags, True))
+
+
+def publish(s3, name, *, by_acl):
+    if by_acl:
+        s3.put_bucket_acl(Bucket=name, ACL="public-read")
+    else:
+        s3.put_bucket_policy(Bucket=name, Policy=download_policy(name))
+
+
+@pytest.mark.parametrize("flag", FLAGS)
+def test_each_flag_excludes_its_kind_of_public_access(s3, port, name, flag):
+    by_acl = flag.endswith("Acls")
+    block(s3, name, flag)
+    stored = s3.get_public_access_block(Bucket=name)["PublicAccessBlockConfiguration"]
+    assert stored == {each: each == flag for each in FLAGS}
+    with raises_s3_error("AccessDenied"):
+        publish(s3, name, by_acl=by_acl)
+    publish(s3, name, by_acl=not by_acl)
+    assert status(port, f"/{name}/pub/x") == 200
+    s3.delete_public_access_block(Bucket=name)
+    publish(s3, name, by_acl=by_acl)
+    with raises_s3_error("InvalidBucketState"):
+        block(s3, name, flag)
+    with raises_s3_error("NoSuchPublicAccessBlockConfiguration"):
+        s3.get_public_access_block(Bucket=name)
+
+
+@pytest.mark.parametrize("by_acl", [False, True])
+def test_reads_obey_a_block_even_if_public_access_is_stored(s3, port, name, monkeypatch, by_acl):
+    monkeypatch.setattr(bucket_settings, "find_conflicting_setting", lambda *_: None)
+    publish(s3, name, by_acl=by_acl)
+    block(s3, name, *FLAGS)
+    assert (status(port, f"/{name}/pub/x"), is_public(s3, name)) == (403, False)
+
+
+def test_block_overrides_the_public_option(s3, port, store, name):
+    store.create_bucket(PUBLIC, exist_ok=True).put("x", b"1")
+    targets = [f"/{PUBLIC}{suffix}" for suffix in ("", "/x", "/x?versionId=null", "?versions", "/x?acl")]
+    outsider = store.create_access_key(f"{name}-outsider", "edit", buckets=[name])
+    block(s3, PUBLIC, *FLAGS)
+    try:
+        assert ({status(port, target) for target in targets}, is_public(s3, PUBLIC)) == ({403}, False)
+        assert permissions(s3.get_object_acl(Bucket=PUBLIC, Key="x")) == ["FULL_CONTROL"]
+        with closing(harness.client(port, outsider)) as client, raises_s3_error("AccessDenied"):
+            client.copy_object(Bucket=name, Key="x", CopySource=f"{PUBLIC}/x")
+    finally:
+        s3.delete_public_access_block(Bucket=PUBLIC)
+    assert {status(port, target) for target in targets} == {200}
+
+
+def test_enforced_ownership_forbids_public_acls(s3, name):
+    with raises_s3_error("MalformedXML"):
+        s3.put_bucket_ownership_controls(Bucket=name, OwnershipControls={"Rules": [{"ObjectOwnership": "x"}]})
+    s3.put_bucket_ownership_controls(Bucket=name, OwnershipControls=ENFORCED)
+    assert s3.get_bucket_ownership_controls(Bucket=name)["OwnershipControls"] == ENFORCED
+    s3.put_object(Bucket=name, Key="a", ACL="private")
+    with raises_s3_error("AccessControlListNotSupported"):
+        s3.put_object(Bucket=name, Key="a", ACL="public-read")
+    with raises_s3_error("AccessControlListNotSupported"):
+        publish(s3, name, by_acl=True)
+    s3.delete_bucket_ownership_controls(Bucket=name)
+    publish(s3, name, by_acl=True)
+    with raises_s3_error("InvalidBucketAclWithObjectOwnership"):
+        s3.put_bucket_ownership_controls(Bucket=name, OwnershipControls=ENFORCED)
+
+
+def test_ownership_header_is_stored_and_yields_to_a_public_acl(s3, port):
+    s3.create_bucket(Bucket="owned", ObjectOwnership="BucketOwnerEnforced")
+    assert s3.get_bucket_ownership_controls(Bucket="owned")["OwnershipControls"] == ENFORCED
+    publish(s3, "owned", by_acl=True)
+    assert status(port, "/owned") == 200
+    with raises_s3_error("OwnershipControlsNotFoundError"):
+        s3.get_bucket_ownership_controls(Bucket="owned")

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import msgspec
+
 import blockstore
 from blockstore.backup.volume import BackupVolume
 from blockstore.client.bucket_settings import set_bucket_setting
+from blockstore.codec.files import backup_file
 from blockstore.control.transactions import bucket_settings
 from blockstore.errors import InvalidRequest
 from tests.integration.backup.test_rebuild_coverage import BackupSite, command, site
@@ -61,3 +64,26 @@ def test_a_refused_setting_fails_the_rebuild_after_all_else_is_restored(
     monkeypatch.setattr(bucket_settings, "TOTAL_BYTES_MAX", 100)
     assert site.rebuild(code=InvalidRequest.exit_code)["unrestored_settings"] == {"docs": ["cors"]}
     assert (site.contents(), values_of(site, "new")) == ({"docs": b"1"}, {"tags": "{}"})
+
+
+def test_a_rebuild_keeps_restrictions_in_force(site: BackupSite) -> None:
+    settings = {"ownership": "{}", "public-access-block": '{"BlockPublicPolicy":true}', "tags": "{}"}
+    site.back_up(docs=b"1")
+    change(site, **settings)
+    site.back_up()
+    assert (site.rebuild()["disabled_settings"], values_of(site, "new")) == ({}, settings)
+
+
+def test_earlier_releases_see_only_the_settings_that_they_can_restore() -> None:
+    saved = tuple(
+        backup_file.SavedSetting(name, "{}") for name in ("ownership", "public-access-block", "tags")
+    )
+    version = backup_file.VersionRecord("b", "bucket", "", "", 1, "", 1, 0.0, (), 0, 0, settings=saved)
+    manifest = backup_file.ArchiveManifest("b", "bucket", "", "", 0, 0.0, 0, "", (), saved, {}, None, False)
+    for record, decode in (
+        (version, backup_file.decode_version),
+        (manifest, backup_file.decode_archive_manifest),
+    ):
+        body = backup_file.encode(record)
+        assert msgspec.msgpack.decode(body)["settings"] == [["tags", "{}"]]
+        assert decode(body, "file") == record

@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from blockstore.client.access_keys import AccessKey
 from blockstore.client.versions import parse_version_id
+from blockstore.codec.access_blocks import decode_access_block, decode_ownership
 from blockstore.codec.quota import decode_quota, encode_quota
 from blockstore.codec.versions import (
     Stamp,
@@ -135,6 +136,12 @@ S3 = {
     "quota": FuzzTarget(decode_quota, [encode_quota(1 << 40, 1_000, is_tree=False) or b""]),
     "versioning": FuzzTarget(
         decode_versioning, [encode_versioning(VersioningSetting(1, False, True, 2, 30))]
+    ),
+    "access-block": FuzzTarget(
+        lambda data: decode_access_block(data.decode("latin-1")), [b'{"BlockPublicAcls":true}']
+    ),
+    "ownership": FuzzTarget(
+        lambda data: decode_ownership(data.decode("latin-1")), [b'{"ownership":"ObjectWriter"}']
     ),
     "version-stamp": FuzzTarget(lambda data: decode_stamp(data, 1), [encode_stamp(Stamp(7, 1.5))]),
     "version-id": FuzzTarget(

@@ -55,6 +55,9 @@ PARTS = (
     "<ETag>c4ca4238a0b923820dcc509a6f75849b</ETag></Part></CompleteMultipartUpload>"
 )
 LOCK = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled></ObjectLockConfiguration>"
+OWNERSHIP = (
+    "<OwnershipControls><Rule><ObjectOwnership>ObjectWriter</ObjectOwnership></Rule></OwnershipControls>"
+)
 HOLD = "<LegalHold><Status>ON</Status></LegalHold>"
 COPY = {"x-amz-copy-source": "BUCKET/in/x"}
 TABLE = {
@@ -85,6 +88,10 @@ TABLE = {
     "PutBucketCors": Row("PUT /BUCKET?cors=", "write", body=CORS),
     "PutBucketLifecycleConfiguration": Row("PUT /BUCKET?lifecycle=", "write", body=LIFECYCLE),
     "PutBucketPolicy": Row("PUT /BUCKET?policy=", "write", body=policy_for("BUCKET"), status=204),
+    "PutBucketOwnershipControls": Row("PUT /BUCKET?ownershipControls=", "write", body=OWNERSHIP),
+    "PutPublicAccessBlock": Row(
+        "PUT /BUCKET?publicAccessBlock=", "write", body="<PublicAccessBlockConfiguration/>"
+    ),
     "PutBucketTagging": Row("PUT /BUCKET?tagging=", "edit", body=TAGS, status=204),
     "DeleteBucketCors": Row("DELETE /BUCKET?cors=", "write", status=204),
     "DeleteBucketEncryption": Row("DELETE /BUCKET?encryption=", "write", status=204),

@@ -34,7 +34,7 @@ PHOTOS, OTHER = VolumeId(1), VolumeId(2)
 @pytest.fixture
 def cluster() -> ControlStateHarness:
     harness = recovery.cluster("photos", "other")
-    set_level(harness, 5)
+    set_level(harness, 7)
     return harness
 
 
@@ -85,6 +85,33 @@ def test_nothing_is_written_below_level_5(cluster) -> None:
     set_level(cluster, 4)
     with pytest.raises(InvalidRequest, match="Upgrade"):
         change(cluster, "tags", "{}")
+
+
+@pytest.mark.parametrize("name", ["ownership", "public-access-block"])
+def test_restrictions_need_level_7(cluster, name: str) -> None:
+    set_level(cluster, 6)
+    cluster.apply(change(cluster, "policy", "{}"))
+    with pytest.raises(InvalidRequest, match="Upgrade"):
+        change(cluster, name, "{}")
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize(
+    "pair",
+    [
+        (("policy", "{}"), ("public-access-block", '{"BlockPublicPolicy":true}')),
+        (("acl", '"public-read"'), ("public-access-block", "undecodable")),
+        (("acl", '"public-read"'), ("ownership", '{"ownership":"BucketOwnerEnforced"}')),
+    ],
+)
+def test_public_access_and_its_block_exclude_each_other_in_a_race(cluster, pair, order: int) -> None:
+    winner, loser = pair[::order]
+    late = change(cluster, *loser)
+    cluster.apply(change(cluster, *winner))
+    with pytest.raises(TransactionConflict):
+        cluster.apply(late)
+    with pytest.raises(InvalidRequest):
+        change(cluster, *loser)
 
 
 def test_a_full_store_accepts_only_changes_that_do_not_grow(cluster, monkeypatch) -> None:

@@ -148,3 +148,16 @@ async def test_invented_names_cost_one_listing_per_second(autojump_clock, contro
         await trio.sleep(0.01)
     assert control.calls == {"list": 3}
     assert await buckets.use("photos", cache.find, is_anonymous=True) == PUBLIC
+
+
+async def test_last_known_settings_outlast_any_outage(autojump_clock, control, cache, photos) -> None:
+    await cache.find_last_known(photos)
+    control.has_lost_quorum, control.values = True, {}
+    await trio.sleep(3_600)
+    with trio.fail_after(2):
+        for _ in range(20):
+            assert await cache.find_last_known(photos) == PUBLIC
+    with pytest.raises(Unavailable):
+        await BucketSettingsCache(control).find_last_known(photos)
+    control.has_lost_quorum = False
+    assert await cache.find_last_known(photos) == {}

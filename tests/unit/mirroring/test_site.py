@@ -11,7 +11,7 @@ from blockstore import Expiry
 from blockstore.client.bucket_settings import set_bucket_setting
 from blockstore.codec.messages import SETTING_NAMES
 from blockstore.daemon.schedulers.mirrors import MirrorScheduler
-from blockstore.errors import AlreadyExists, PreconditionFailed, Unavailable
+from blockstore.errors import AlreadyExists, InvalidRequest, PreconditionFailed, Unavailable
 from blockstore.expiry import control_requests
 from blockstore.mirroring import control_requests as mirror_control
 from blockstore.mirroring import operations, pair_driver, settings_driver, site_operations
@@ -20,6 +20,7 @@ from tests.support.node_harness import running
 from tests.support.waiting import LIMIT_SECONDS
 from tests.unit.daemon.test_mirror_role import copier_cluster
 
+BLOCK = '{"BlockPublicPolicy":true}'
 LOGS, TEMP = Expiry("logs/", days=1, id="logs"), Expiry("tmp/", days=2, id="tmp")
 
 
@@ -71,12 +72,12 @@ async def test_settings_follow_in_both_directions(stores):
     await source.set_rules([LOGS, TEMP])
     await berlin.set_schedule("photos", "daily=3", zone="UTC")
     for name in SETTING_NAMES:
-        await set_s3(berlin, name, f'"{name}"', is_disabled=name == "policy")
+        await set_s3(berlin, name, f'{{"name":"{name}"}}', is_disabled=name == "policy")
     await sync(munich)
     copied = await read(munich)
     assert (copied, len(copied), copied["policy"][1], copied["expiry"][1]) == (
         await read(berlin),
-        7,
+        9,
         True,
         False,
     )
@@ -91,7 +92,29 @@ async def test_settings_follow_in_both_directions(stores):
     await control_requests.suspend(munich.session("photos", "bucket"), LIMIT_SECONDS)
     assert await sync(berlin) == ()
     copied = await read(berlin)
-    assert (copied, len(copied), copied["expiry"][1]) == (await read(munich), 4, True)
+    assert (copied, len(copied), copied["expiry"][1]) == (await read(munich), 6, True)
+
+
+async def test_a_block_and_public_access_replace_each_other_in_one_cycle(stores):
+    berlin, munich = stores
+    public = {"acl": '"public-read"', "policy": "{}"}
+    blocked = {"ownership": '{"ownership":"BucketOwnerEnforced"}', "public-access-block": BLOCK}
+    for old, new in (({}, blocked), (blocked, public), (public, blocked)):
+        for name, value in (dict.fromkeys(old) | new).items():
+            await set_s3(berlin, name, value)
+        assert (await sync(munich), set(await read(munich))) == ((), set(new))
+
+
+async def test_an_older_mirror_gets_the_block_after_its_upgrade(stores, monkeypatch):
+    berlin, munich = stores
+    await set_s3(berlin, "public-access-block", BLOCK)
+    await set_s3(berlin, "tags", "{}")
+    with monkeypatch.context() as patch:
+        patch.setattr(settings_driver, "LEVEL_WITH_ACCESS_BLOCKS", 1_000)
+        assert (await sync(munich), set(await read(munich))) == ((), {"tags"})
+        with pytest.raises(InvalidRequest):
+            await sync(munich, reset_settings=True)
+    assert (await sync(munich), await read(munich)) == ((), await read(berlin))
 
 
 async def test_own_settings_are_kept_and_removed_rules_are_suspended(stores):

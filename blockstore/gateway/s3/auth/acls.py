@@ -19,10 +19,17 @@ from blockstore.gateway.objects.public_access import (
     ACL_SETTING,
     PUBLIC_READ_VALUE,
     PublicAccess,
+    find_restriction,
     has_public_acl,
 )
 from blockstore.gateway.objects.reading import ObjectDownload, stat_object
-from blockstore.gateway.s3.auth.policies import check_allows_policies, delete_setting
+from blockstore.gateway.s3.auth.access_blocks import store_initial_ownership
+from blockstore.gateway.s3.auth.policies import (
+    check_allows_policies,
+    delete_setting,
+    put_setting,
+    restriction_error,
+)
 from blockstore.gateway.s3.auth.private_settings import fetch_settings
 from blockstore.gateway.s3.body import read_document
 from blockstore.gateway.s3.buckets.management import create_bucket
@@ -49,7 +56,7 @@ async def get_bucket_acl(call: S3Request, bucket: OpenBucket, access: PublicAcce
 async def put_bucket_acl(call: S3Request, bucket: OpenBucket, access: PublicAccess) -> HttpResponse:
     if await _read_acl(call):
         check_allows_policies(access)
-        await access.settings.change(bucket, ACL_SETTING, PUBLIC_READ_VALUE)
+        await put_setting(bucket, ACL_SETTING, PUBLIC_READ_VALUE, access)
     else:
         await delete_setting(bucket, ACL_SETTING, access)
     return HttpResponse()
@@ -61,7 +68,15 @@ async def create_bucket_with_acl(
     buckets: BucketCache,
     access: PublicAccess,
 ) -> HttpResponse:
-    """Handle CreateBucket. A failure between the two steps leaves a private bucket."""
+    """Handle CreateBucket. A failure before the ACL is stored leaves a private bucket."""
+    response = await _create_and_publish(call, store, buckets, access)
+    await store_initial_ownership(call, buckets, access)
+    return response
+
+
+async def _create_and_publish(
+    call: S3Request, store: Store, buckets: BucketCache, access: PublicAccess
+) -> HttpResponse:
     if not _is_public_acl(call.headers.get(ACL_HEADER, "")):
         return await create_bucket(call, store, buckets)
     call.check_key("CreateBucket with the ACL public-read", "write", "")
@@ -82,6 +97,8 @@ async def get_object_acl(call: S3Request, bucket: OpenBucket, access: PublicAcce
 async def put_object_acl(call: S3Request, bucket: OpenBucket, access: PublicAccess) -> HttpResponse:
     """Handle PutObjectAcl, which succeeds only if the object already has the requested ACL."""
     is_public = await _read_acl(call)
+    if is_public:
+        await _check_allows_public_acl(bucket, access)
     version = await stat_object(bucket, call.name, version_id=call.version_id)
     if is_public != await _fetch_is_public(call, bucket, version, access):
         raise _cannot_differ(is_public)
@@ -103,6 +120,7 @@ async def check_upload_acl(acl: str, bucket: OpenBucket, name: str, access: Publ
     does it override `--public`. It would override the bucket's ACL there, so in that case it is refused.
     """
     if _is_public_acl(acl):
+        await _check_allows_public_acl(bucket, access)
         if not await access.allows(bucket, PublicRead(GET_OBJECT, name)):
             raise _cannot_differ(is_public=True)
     elif acl.lower() == "private" and access.allows_policies and bucket.session.name not in access.buckets:
@@ -110,6 +128,16 @@ async def check_upload_acl(acl: str, bucket: OpenBucket, name: str, access: Publ
             if not has_public_acl(await lookup(bucket)):
                 return
         raise _cannot_differ(is_public=False)
+
+
+async def _check_allows_public_acl(bucket: OpenBucket, access: PublicAccess) -> None:
+    if find_restriction(ACL_SETTING, await access.settings.find_last_known(bucket)) is None:
+        return
+    if restriction := find_restriction(ACL_SETTING, await access.settings.recheck(bucket)):
+        raise restriction_error(
+            restriction,
+            f"The {restriction} setting of bucket {bucket.session.name!r} forbids public ACLs. Omit the ACL.",
+        )
 
 
 def is_public_document(body: bytes) -> bool:

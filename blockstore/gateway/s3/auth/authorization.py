@@ -97,6 +97,17 @@ def check_allowed(
     return question
 
 
+def find_public_bucket(operation: S3Operation, call: S3Request, public: Collection[str]) -> str | None:
+    """Return the bucket of `--public` that an allowed request reads without a key that covers the read."""
+    for needed, bucket, name, _ in _needs(operation, call):
+        if bucket in public:
+            try:
+                check_permission(call, needed, bucket, name)
+            except S3Error:
+                return bucket
+    return None
+
+
 def check_permission(
     call: S3Request, operation: S3Operation, bucket: str, name: str | None, public: Collection[str] = ()
 ) -> None:

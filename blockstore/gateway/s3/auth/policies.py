@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+from blockstore.codec.access_blocks import find_conflicting_setting
+from blockstore.codec.messages import ACCESS_SETTINGS, OWNERSHIP_SETTING
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.gateway.objects.bucket_policy import parse_policy
 from blockstore.gateway.objects.buckets import BucketCache, OpenBucket
@@ -29,7 +31,7 @@ async def put_policy(call: S3Request, bucket: OpenBucket, access: PublicAccess) 
     except UnicodeEncodeError:
         raise S3Error("MalformedPolicy", "The policy contains an unpaired surrogate.") from None
     check_allows_policies(access)
-    await access.settings.change(bucket, POLICY_SETTING, value)
+    await put_setting(bucket, POLICY_SETTING, value, access)
     return HttpResponse(204)
 
 
@@ -57,6 +59,27 @@ async def get_policy_status(call: S3Request, bucket: OpenBucket, access: PublicA
     """Handle GetBucketPolicyStatus, which reports whether this gateway serves anything without a key."""
     statements = access.statements(bucket, await access.settings.fetch(bucket))
     return document("PolicyStatus", leaf("IsPublic", bool(statements)))
+
+
+async def put_setting(bucket: OpenBucket, name: str, value: str, access: PublicAccess) -> None:
+    """Store a setting. If the control plane refuses it because of another one, raise S3's code for that."""
+    try:
+        await access.settings.change(bucket, name, value)
+    except InvalidRequest as error:
+        settings = await access.settings.fetch(bucket)
+        enabled = {other: setting.value for other, setting in settings.items() if not setting.is_disabled}
+        if (conflicting := find_conflicting_setting(name, value, enabled)) is None:
+            raise
+        if name in ACCESS_SETTINGS:
+            raise restriction_error(conflicting, str(error)) from None
+        code = "InvalidBucketAclWithObjectOwnership" if name == OWNERSHIP_SETTING else "InvalidBucketState"
+        raise S3Error(code, str(error)) from None
+
+
+def restriction_error(restriction: str, message: str) -> S3Error:
+    """Return the error for a policy or ACL that the setting `restriction` forbids."""
+    code = "AccessControlListNotSupported" if restriction == OWNERSHIP_SETTING else "AccessDenied"
+    return S3Error(code, message)
 
 
 async def delete_setting(bucket: OpenBucket, name: str, access: PublicAccess) -> None:

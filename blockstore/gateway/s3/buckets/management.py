@@ -23,8 +23,6 @@ REGION: Final = "us-east-1"
 """The region that the gateway reports. Requests may be signed for any region."""
 
 ABSENT_SETTINGS: Final = {
-    "ownershipControls": "OwnershipControlsNotFoundError",
-    "publicAccessBlock": "NoSuchPublicAccessBlockConfiguration",
     "replication": "ReplicationConfigurationNotFoundError",
     "website": "NoSuchWebsiteConfiguration",
 }
