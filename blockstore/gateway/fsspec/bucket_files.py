@@ -22,6 +22,7 @@ from blockstore.gateway.fsspec.volume_files import (
     os_error,
 )
 from blockstore.models.bucket import CommonPrefix, ObjectInfo, describe_object, encode_meta, is_missing_object
+from blockstore.models.object_history import VersionId
 from blockstore.objects.file_uploads import FileUploads
 from blockstore.objects.object_file import FILE_BUFFER_BYTES
 from blockstore.trees.atomic_write import NewTreeEntry
@@ -195,6 +196,26 @@ class BucketFiles:
 
     def _exists_error(self, name: str) -> AlreadyExists:
         return AlreadyExists(describe_object(self._bucket.name, name), "object", name)
+
+    # --- object versions
+
+    def info_by_id(self, name: str, version: VersionId | None) -> Info:
+        """Fetch the info of a version, or of the current one, with its ID. A delete marker is not a file."""
+        selected = self._bucket.version_info(name, version)
+        if selected.info is None:
+            raise not_found_error(self._path(name))
+        return self._info(selected.info) | {"VersionId": selected.id}
+
+    def read_by_id(self, name: str, version: VersionId, start: int, end: int | None) -> bytes:
+        return self._bucket.get(name, start=start, end=end, version=version)
+
+    def open_by_id(self, name: str, version: VersionId) -> RawReadFile:
+        file = self._bucket.open(name, version=version)
+        info = self._info(file.info) | {"VersionId": version}
+        return RawReadFile(file.detach(), info, FILE_BUFFER_BYTES)
+
+    def remove_by_id(self, name: str, version: VersionId) -> None:
+        self._bucket.delete_version(name, version)
 
     # --- names
 

@@ -59,6 +59,7 @@ from blockstore.gateway.fsspec.paths import (
 from blockstore.gateway.fsspec.store_cache import OpenStore, make_absolute, open_store
 from blockstore.gateway.fsspec.transfers import download, upload, warn_of_skipped_links
 from blockstore.gateway.fsspec.tree_files import TreeFiles
+from blockstore.gateway.fsspec.versions import as_versioned, refuse_version
 from blockstore.gateway.fsspec.volume_files import (
     FileContent,
     Info,
@@ -68,6 +69,7 @@ from blockstore.gateway.fsspec.volume_files import (
     os_error,
 )
 from blockstore.models.bucket import check_volume_name
+from blockstore.models.object_history import VersionId
 from blockstore.objects.file_mode import ENCODING
 from blockstore.objects.object_file import ObjectWriter, TextObjectWriter
 from blockstore.objects.part_writer import UploadTarget
@@ -126,6 +128,8 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
             in the same way as on the command line.
         credentials: The path of a credential file. The default is the same as on the command line.
         metadata: The default for the `metadata` argument of `open`, `pipe` and `put`.
+        version_id: The default for the `version_id` argument of reads. The file system is then read-only.
+        version_aware: Add the current `VersionId` to the result of `info`.
     """
 
     transaction_type = BatchTransaction
@@ -187,7 +191,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
             try:
                 return work(cached, name)
             except NotFound as error:
-                if error.kind == "object":
+                if error.kind in ("object", "version"):
                     raise
                 self._volumes.pop(volume, None)  # it was deleted, and its name may have been reused
         files = self._volumes[volume] = self._find(volume)
@@ -195,6 +199,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
 
     def _change(self, path: str, work: Callable[[VolumeFiles, str], T]) -> T:
         """Call `work` on the volume of `path` in order to modify it. Raise EROFS for a snapshot."""
+        refuse_version("changes", self.storage_options)
         if "@" in path.partition("/")[0]:
             raise os_error(errno.EROFS, path)
         return self._run_on_volume(path, work)
@@ -205,6 +210,23 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         `fsspec.open(url, metadata=...)` passes its arguments to the file system, not to `open`.
         """
         return check_metadata(options.get("metadata", self.storage_options.get("metadata")))
+
+    def _choose_version(self, options: dict[str, Any]) -> VersionId | None:
+        """Return the `version_id` option of the call, or else that of the file system."""
+        version: VersionId | None = options.get("version_id")
+        if version is None:
+            version = self.storage_options.get("version_id")
+        return version
+
+    def _run_on_versions(self, path: str, work: Callable[[BucketFiles, str], T]) -> T:
+        """Call `work` like `_run_on_volume`, but refuse a path that cannot have versions."""
+        return self._run_on_volume(path, lambda files, name: work(as_versioned(files, path), name))
+
+    def _selects_version(self, options: dict[str, Any], *paths: Any, recursive: bool) -> bool:
+        """Return True if a call is for one version. Its paths are then literal, as a name may be deleted."""
+        if recursive or any(isinstance(path, list | tuple | set) for path in paths):
+            refuse_version("lists of paths and recursive calls", options, self.storage_options)
+        return self._choose_version(options) is not None
 
     def get_mapper(
         self, root: str = "", check: bool = False, create: bool = False, missing_exceptions: Any = None
@@ -239,6 +261,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
 
     def ls(self, path: str, detail: bool = True, **options: Any) -> list[Any]:
         """List a directory. The root directory contains the store's buckets and file trees."""
+        refuse_version("listings", options, self.storage_options)
         path = self._strip_protocol(path)
         if path:
             entries = self._run_on_volume(path, lambda files, name: files.entries(name))
@@ -253,21 +276,29 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         path = self._strip_protocol(path)
         if not path:
             return {"name": "", "size": 0, "type": "directory"}
-        return self._run_on_volume(path, lambda files, name: files.info(name))
+        if (version := self._choose_version(options)) is not None:
+            return self._run_on_versions(path, lambda files, name: files.info_by_id(name, version))
+        info = self._run_on_volume(path, lambda files, name: files.info(name))
+        if self.storage_options.get("version_aware") and info["type"] == "file":
+            with suppress(InvalidRequest):  # Trees, snapshots and older nodes have no versions.
+                return self._run_on_versions(path, lambda files, name: files.info_by_id(name, None))
+        return info
 
-    def _type(self, path: str) -> str:
+    def _type(self, path: str, **options: Any) -> str:
         """Return the fsspec type of `path`, or an empty string if it does not exist."""
         try:
-            file_type: str = self.info(path)["type"]
+            file_type: str = self.info(path, **options)["type"]
         except (FileNotFoundError, NotADirectoryError):
             return ""
         return file_type
 
     def exists(self, path: str, **options: Any) -> bool:
-        return self._type(path) != ""
+        return self._type(path, **options) != ""
 
     def lexists(self, path: str, **options: Any) -> bool:
         """Return True if the path exists, even if it is a symbolic link to a missing target."""
+        if self._choose_version(options) is not None:
+            return self.exists(path, **options)
         path = self._strip_protocol(path)
         try:
             return not path or bool(self._run_on_volume(path, lambda files, name: files.link_info(name)))
@@ -300,6 +331,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         **options: Any,
     ) -> Any:
         """List all files below `path`. In a bucket, this takes a single listing unless `maxdepth` is set."""
+        refuse_version("listings", options, self.storage_options)
         path = self._strip_protocol(path)
         if maxdepth is not None or not path:
             return super().find(path, maxdepth, withdirs, detail, **options)
@@ -321,6 +353,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         **options: Any,
     ) -> list[str]:
         """Expand patterns and, with `recursive`, directories. A path that exists is taken literally."""
+        refuse_version("listings", options)
         return list(expand(self._paths, path, recursive=recursive, maxdepth=maxdepth, literal=assume_literal))
 
     def du(
@@ -332,13 +365,14 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         **options: Any,
     ) -> Any:
         """Return the total size of the files below `path`, or the size of each one if `total` is false."""
+        refuse_version("listings", options, self.storage_options)
         entries = self.find(path, maxdepth, withdirs, detail=True)
         sizes = {name: (entry or self.info(name))["size"] for name, entry in entries.items()}
         return sum(sizes.values()) if total else sizes
 
-    def modified(self, path: str) -> datetime:
+    def modified(self, path: str, version_id: VersionId | None = None) -> datetime:
         """Return the modification time of a file, in UTC."""
-        info = self.info(path)
+        info = self.info(path, version_id=version_id)
         if "mtime" not in info:
             raise os_error(errno.EISDIR, path)
         return datetime.fromtimestamp(info["mtime"], UTC)
@@ -352,22 +386,31 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
     def cat_file(self, path: str, start: int | None = None, end: int | None = None, **options: Any) -> bytes:
         """Read a file, or the bytes from `start` to `end`. Negative offsets count from the end."""
         path = self._strip_protocol(path)
-        first, last = self._range(path, start, end)
+        version = self._choose_version(options)
+        first, last = self._range(path, start, end, version)
+        if version is not None:
+            return self._run_on_versions(
+                path, lambda files, name: files.read_by_id(name, version, first, last)
+            )
         return self._run_on_volume(path, lambda files, name: files.read(name, first, last))
 
-    def _range(self, path: str, start: int | None, end: int | None) -> tuple[int, int | None]:
+    def _range(
+        self, path: str, start: int | None, end: int | None, version: VersionId | None = None
+    ) -> tuple[int, int | None]:
         """Resolve offsets as a slice does, counting negative ones from the end of the file."""
         if start is end is None:
             return 0, None
         first, last = start or 0, end
         if first < 0 or (last is not None and last < 0):
-            size = self.info(path)["size"]
+            size = self.info(path, version_id=version)["size"]
             first = first if first >= 0 else max(0, size + first)
             last = last if last is None or last >= 0 else size + last
         return first, last if last is None else max(first, last)
 
     def cat(self, path: Any, recursive: bool = False, on_error: str = "raise", **options: Any) -> Any:
         """Read one or more files. Reads of several files are batched into a few requests."""
+        if self._selects_version(options, path, recursive=recursive):
+            return self.cat_file(path, **options)
         paths = list(expand(self._paths, path))
         if recursive:
             paths = sorted({file for name in paths for file in self.find(name)})
@@ -389,6 +432,12 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
     ) -> None:
         """Download files. Raise InvalidRequest if a file would be written outside the directory `lpath`."""
         warn_of_unknown_options(options)
+        if self._selects_version(options, rpath, lpath, recursive=recursive):
+            source, target = self._strip_protocol(rpath), make_path_posix(os.fspath(lpath))
+            if has_final_slash(lpath) or os.path.isdir(target):
+                target = os.path.join(target, source.rpartition("/")[2])
+            download(self, [PathPair(source, target)], {}, callback, options)
+            return
         if is_single(lpath):
             root = make_path_posix(os.fspath(lpath))
             is_directory = has_final_slash(lpath) or os.path.isdir(root)
@@ -409,6 +458,23 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         check_collisions(located, self.isfile)
         download(self, pairs, listed, callback, options)
 
+    def get_file(
+        self,
+        rpath: str,
+        lpath: Any = None,
+        callback: Any = DEFAULT_CALLBACK,
+        outfile: Any = None,
+        **options: Any,
+    ) -> None:
+        """Download one file, or create a local directory for a directory."""
+        with ExitStack() as stack:
+            if outfile is None and is_single(lpath) and self._choose_version(options) is not None:
+                # fsspec would create a directory if the name is now a prefix of other objects.
+                self.info(rpath, **options)  # A missing version must not truncate the local file.
+                LocalFiles.create_parent(lpath)
+                outfile = stack.enter_context(open(lpath, "wb"))
+            super().get_file(rpath, lpath, callback=callback, outfile=outfile, **options)
+
     def cat_ranges(
         self,
         paths: list[str],
@@ -419,6 +485,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         **options: Any,
     ) -> list[Any]:
         """Read byte ranges of files. Nearby ranges are merged automatically, so `max_gap` is ignored."""
+        refuse_version("`cat_ranges`", options, self.storage_options)
         if not isinstance(paths, list):
             raise TypeError("paths must be a list")
         starts = starts if isinstance(starts, list) else [starts] * len(paths)
@@ -505,9 +572,14 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         """Open a file for reading, for a spooled write or for in-place modification."""
         if "/" not in path:
             raise os_error(errno.EISDIR, path)
+        if mode != "rb" or "cache_type" in options:  # `blockcache` identifies blocks by the path alone.
+            refuse_version("writing and for `blockcache`", options, self.storage_options)
         if mode == "rb":
             reader = BlockCachedFile if "cache_type" in options else ReadFile
-            opened = self._run_on_volume(path, lambda files, name: files.open(name))
+            if (version := self._choose_version(options)) is not None:
+                opened = self._run_on_versions(path, lambda files, name: files.open_by_id(name, version))
+            else:
+                opened = self._run_on_volume(path, lambda files, name: files.open(name))
             return reader(self, path, opened, None if block_size == "default" else block_size)
         metadata = self._choose_metadata(options)
         if mode in ("wb", "xb"):
@@ -586,6 +658,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
 
     def _pipe(self, values: dict[str, Any], mode: str, options: dict[str, Any]) -> None:
         """Write each value to its path, as part of the transaction if one is open."""
+        refuse_version("writing", options)
         warn_of_unknown_options(options)
         is_new = _is_exclusive(mode)
         if self._intrans:
@@ -610,6 +683,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         **options: Any,
     ) -> None:
         """Upload one local file. Outside a transaction, the file is streamed without a temporary copy."""
+        refuse_version("writing", options)
         warn_of_unknown_options(options)
         if os.path.isdir(lpath):
             self._make_directory(rpath, exist_ok=True)
@@ -647,6 +721,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         **options: Any,
     ) -> None:
         """Upload files. A local path that exists is taken literally, even if it contains wildcards."""
+        refuse_version("writing", options)
         warn_of_unknown_options(options)
         local = LocalFiles()
         if is_single(lpath) or is_single(rpath):
@@ -699,6 +774,13 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         Raises:
             OSError: With EINVAL if the files would overwrite each other. No file was copied.
         """
+        if self._selects_version(options, path1, path2, recursive=recursive):
+            target = self._strip_protocol(path2)
+            if self._is_target_directory(path2):
+                target += "/" + self._strip_protocol(path1).rpartition("/")[2]
+            if on_error in (None, "raise") or self.exists(path1, **options):
+                self.cp_file(path1, target, **options)
+            return
         skips_missing = recursive if on_error is None else on_error != "raise"
         are_lists = not (is_single(path1) or is_single(path2))
         self._refuse_pending(path1, recursive=recursive, literal=are_lists)
@@ -742,6 +824,11 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         warn_of_unknown_options(options)
         metadata = check_metadata(options.get("metadata"))
         self._refuse_pending([source, target], literal=True)
+        if (version := self._choose_version(options)) is not None:
+            with self.open(source, version_id=version) as file:
+                metadata = file.details["metadata"] if metadata is None else metadata
+                self.put_contents([(target, FileContent("", file, metadata=metadata))])
+            return
         try:
             if "/" not in source:
                 raise os_error(errno.EISDIR, source)
@@ -778,6 +865,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
             OSError: With EINVAL if a directory would move into itself, or if the files would overwrite each
                 other. No file was moved. After other errors, every file is at its source, its target or both.
         """
+        refuse_version("`mv`", options, self.storage_options)
         are_lists = not (is_single(path1) or is_single(path2))
         self._refuse_pending(path1, recursive=True, literal=are_lists)
         is_literal = is_single(path1) and not is_pattern(self._paths, self._strip_protocol(path1))
@@ -871,18 +959,32 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         """Return True if `directory` denotes a directory and `pattern` has exactly one match."""
         return self._is_target_directory(directory) and len(expand(self._paths, pattern)) == 1
 
-    def rm_file(self, path: str) -> None:
-        """Delete one file. `path` is never a pattern."""
+    def rm_file(self, path: str, *, version_id: VersionId | None = None) -> None:
+        """Delete one file, or permanently delete one version or delete marker. `path` is never a pattern."""
         self._refuse_pending(path, literal=True)
+        if version_id is not None:
+            path = self._strip_protocol(path)
+            self._change(path, lambda files, name: as_versioned(files, path).remove_by_id(name, version_id))
+            return
         self._remove([self._strip_protocol(path)], recursive=False)
 
-    def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
+    def rm(
+        self,
+        path: Any,
+        recursive: bool = False,
+        maxdepth: int | None = None,
+        *,
+        version_id: VersionId | None = None,
+    ) -> None:
         """Delete files and, with `recursive`, directories with their contents.
 
         With `maxdepth`, only files are deleted. If `path` is a bucket or a file tree, its contents are
-        deleted, but the volume and its snapshots remain.
+        deleted, but the volume and its snapshots remain. With `version_id`, this is `rm_file`.
         """
         path = path if is_single(path) else list(path)
+        if self._selects_version({"version_id": version_id}, path, recursive=recursive):
+            self.rm_file(path, version_id=version_id)
+            return
         self._refuse_pending(path, recursive=recursive)
         paths = list(expand(self._paths, path, slash_means_directory=True, literal_brackets=True))
         if recursive and maxdepth is not None:
@@ -914,6 +1016,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
 
     def mkdir(self, path: str, create_parents: bool = True, **options: Any) -> None:
         """Create a directory. Missing parents are always created, as in `makedirs`."""
+        refuse_version("writing", options)
         self.makedirs(path)
 
     def makedirs(self, path: str, exist_ok: bool = False) -> None:

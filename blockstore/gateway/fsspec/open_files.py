@@ -25,7 +25,7 @@ from blockstore.objects.write_buffer import MEMORY_BYTES, ObjectWriteBuffer
 class FileOwner(Protocol):
     """The file system that opened a file, limited to the methods that the file calls."""
 
-    def open(self, path: str, mode: str, *, block_size: int | None) -> ReadFile:
+    def open(self, path: str, mode: str, *, block_size: int | None, version_id: str | None) -> ReadFile:
         """Open a file. This module calls it only to reopen an unpickled `ReadFile`."""
 
     def put_contents(self, contents: Sequence[tuple[str, FileContent]]) -> None:
@@ -56,7 +56,7 @@ class ReadFile(io.BufferedReader):
 
 def _reopen(fs: FileOwner, path: str, block_size: int | None, details: Info, position: int) -> ReadFile:
     """Reopen a pickled file at `position`, failing if it has been replaced."""
-    file = fs.open(path, "rb", block_size=block_size)
+    file = fs.open(path, "rb", block_size=block_size, version_id=details.get("VersionId"))
     if any(file.details.get(key) != value for key, value in details.items()):  # older pickles have fewer keys
         file.close()
         raise PreconditionFailed(f"Cannot reopen the pickled file {path} because it has been replaced.")

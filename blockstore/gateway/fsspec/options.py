@@ -20,8 +20,8 @@ FSSPEC_OPTIONS = frozenset({
 })  # fmt: skip
 """Options that fsspec defines, or that wrappers and libraries pass to every file system."""
 
-CALL_OPTIONS = ("metadata",)
-STORAGE_OPTIONS = ("store", "credentials", "metadata")
+CALL_OPTIONS = ("metadata", "version_id")
+STORAGE_OPTIONS = ("store", "credentials", "metadata", "version_id", "version_aware")
 
 
 def warn_of_unknown_options(options: Iterable[str], supported: tuple[str, ...] = CALL_OPTIONS) -> None:
