@@ -71,8 +71,9 @@ async def preview_pass(
         stored = to_stored(rules)
     marks = await fetch_marks(session, timeout)
     rules, now = [each.rule for each in stored], await fetch_cluster_time(session, timeout)
-    result = await VersionPass(session, None, on_versions, timeout).run(rules, marks, now)
-    return await _Pass(session, DueSelector(rules, marks, now), None, on_changes, timeout).run(result)
+    versions = VersionPass(session, None, on_versions, timeout)
+    await versions.run(rules, marks, now)
+    return await _Pass(session, DueSelector(rules, marks, now), None, on_changes, timeout).run(versions)
 
 
 async def run_pass(
@@ -99,10 +100,11 @@ async def run_pass(
     deleter = _Deleter(session, data, now, timeout)
     await prune_undo(session, now, timeout)
     rules, marks = [each.rule for each in decode_rules(data)], await fetch_marks(session, timeout)
-    result = await VersionPass(session, deleter.verify_rules, on_versions, timeout).run(rules, marks, now)
+    versions = VersionPass(session, deleter.verify_rules, on_versions, timeout)
+    result = await versions.run(rules, marks, now)
     if result.stopped:
         return result
-    return await _Pass(session, DueSelector(rules, marks, now), deleter, on_changes, timeout).run(result)
+    return await _Pass(session, DueSelector(rules, marks, now), deleter, on_changes, timeout).run(versions)
 
 
 async def expire_now(
@@ -211,7 +213,7 @@ class _Pass:
         self._on_changes, self._timeout = on_changes, timeout
         self._n_objects = self._n_bytes = self._n_uploads = self._n_unmarked = self._n_skipped = 0
 
-    async def run(self, versions: Expired) -> Expired:
+    async def run(self, versions: VersionPass) -> Expired:
         """Expire objects and uploads, and add their counts to the result for versions."""
         stopped = False
         try:
@@ -219,21 +221,23 @@ class _Pass:
                 async with aclosing(list_pages(self._session, prefix, self._timeout)) as pages:
                     async for page in pages:
                         for batch in plan_batches(self._selector.select(page)):
-                            await self._expire(batch)
+                            await self._expire(batch, versions)
             if self._selector.aborts_uploads:
                 await self._abort_uploads()
         except PassStoppedError:
             stopped = True
         snapshot = None if self._deleter is None else self._deleter.snapshot
         return replace(
-            versions, objects=self._n_objects, bytes=self._n_bytes, uploads=self._n_uploads,
-            by_time_alone=self._n_unmarked, skipped=versions.skipped + self._n_skipped,
+            versions.result, objects=self._n_objects, bytes=self._n_bytes, uploads=self._n_uploads,
+            by_time_alone=self._n_unmarked, skipped=versions.result.skipped + self._n_skipped,
             undo_snapshot="" if snapshot is None else snapshot.name, stopped=stopped,
         )  # fmt: skip
 
-    async def _expire(self, batch: Sequence[DueGroup]) -> None:
+    async def _expire(self, batch: Sequence[DueGroup], versions: VersionPass) -> None:
         due = [entry for _, group in batch for entry in group]
+        null_versions = await versions.fetch_null_versions(due)
         entries = due if self._deleter is None else await self._deleter.delete(batch)
+        await versions.report_replaced(null_versions, entries)
         self._n_skipped += len(due) - len(entries)
         self._n_objects += len(entries)
         self._n_bytes += sum(entry.size for entry in entries)

@@ -2,19 +2,24 @@
 
 Each deletion is conditional on the listed entry, on the newer versions that its rule keeps, and on the pass's
 fence. Memory is bounded by one page.
+
+While versioning is suspended, the marker of an expired object also replaces its name's noncurrent null
+version, as in Amazon S3. This module counts those versions too.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
+from functools import partial
 
 from msgspec.structs import replace
 
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.client.versions import fetch_version_pages, fetch_versioning
-from blockstore.codec.messages import ChangeVersions, ListVersions, Marks, VersionStep
+from blockstore.client.versions import fetch_version_entries, fetch_version_pages, fetch_versioning
+from blockstore.codec.messages import NULL_ID, ChangeVersions, Entry, ListVersions, Marks, VersionStep
+from blockstore.codec.versions import is_head, object_key
 from blockstore.errors import ObjectLocked, PreconditionFailed
 from blockstore.expiry.keys import PassStoppedError, fetch_fence
 from blockstore.expiry.results import Expired
@@ -39,16 +44,23 @@ class VersionPass:
     ) -> None:
         self._session, self._verify_rules = session, verify_rules
         self._on_versions, self._timeout = on_versions, timeout
-        self._has_lock = False
+        self._has_lock = self._is_suspended = False
+        self._new_selector: Callable[[], VersionSelector] | None = None  # None without versioning
         self._result = Expired()
+
+    @property
+    def result(self) -> Expired:
+        """The counts so far."""
+        return self._result
 
     async def run(self, rules: Iterable[Expiry], marks: Marks, now: float) -> Expired:
         """Delete what is due at the cluster time `now`, and return the counts."""
         setting = await fetch_versioning(self._session, self._timeout)
         if setting is None:
             return self._result
-        self._has_lock = setting.is_locked
-        selector = VersionSelector(rules, marks, now, has_lock=setting.is_locked)
+        self._has_lock, self._is_suspended = setting.is_locked, setting.is_suspended
+        self._new_selector = partial(VersionSelector, tuple(rules), marks, now, has_lock=setting.is_locked)
+        selector = self._new_selector()
         try:
             for prefix in selector.prefixes():
                 pages = fetch_version_pages(self._session, ListVersions(prefix), self._timeout)
@@ -58,7 +70,46 @@ class VersionPass:
                 await self._expire(selector.finish_name())
         except PassStoppedError:
             self._result = replace(self._result, stopped=True)
-        return replace(self._result, locked=self._result.locked + selector.n_locked)
+        self._result = replace(self._result, locked=self._result.locked + selector.n_locked)
+        return self._result
+
+    async def fetch_null_versions(self, objects: Sequence[Entry]) -> list[Entry]:
+        """Fetch the noncurrent null versions that the expiry of these objects may replace.
+
+        A real pass also looks while versioning is enabled, because it can be suspended at any time.
+        """
+        is_at_risk = self._is_suspended if self._verify_rules is None else not self._has_lock
+        if self._new_selector is None or not is_at_risk:
+            return []
+        refs = [(object_key(entry.key), NULL_ID) for entry in objects]
+        entries = await fetch_version_entries(self._session, refs, self._timeout)
+        return [entry for entry in entries if entry is not None and not is_head(entry.key)]
+
+    async def report_replaced(self, null_versions: Sequence[Entry], expired: Sequence[Entry]) -> None:
+        """Count those results of `fetch_null_versions` that the markers of `expired` have replaced."""
+        names = {entry.key for entry in expired}
+        replaced = [entry for entry in null_versions if object_key(entry.key) in names]
+        if self._verify_rules is None:
+            replaced = [entry for entry in replaced if not await self._fetch_is_due(entry)]
+        elif replaced:
+            remaining = {entry.key for entry in await self.fetch_null_versions(replaced)}
+            replaced = [entry for entry in replaced if entry.key not in remaining]
+        if replaced:
+            self._report([DueVersion(entry) for entry in replaced])
+
+    async def _fetch_is_due(self, version: Entry) -> bool:
+        """Return True if a rule for noncurrent versions selects this one, so that `run` has counted it."""
+        assert self._new_selector is not None
+        selector, name = self._new_selector(), object_key(version.key)
+        if not (n_newer := selector.find_needed_newer(version)):
+            return n_newer == 0
+        async with aclosing(fetch_version_pages(self._session, ListVersions(name), self._timeout)) as pages:
+            async for page in pages:
+                if any(due.entry.key == version.key for due in selector.select(page)):
+                    return True
+                if object_key(page[-1].key) != name:
+                    break
+        return False
 
     async def _expire(self, versions: Iterable[DueVersion]) -> None:
         for batch in plan_version_batches(versions):
