@@ -88,6 +88,29 @@ def parse_times(text: str) -> Sequence[datetime]:
     )
 
 
+def parse_future_times(text: str) -> Sequence[datetime]:
+    """Parse like `parse_times`, and also accept `tomorrow` (in 24 hours), `tomorrow 17:30` and `in 30 days`.
+
+    A time without a day means its next occurrence.
+    """
+    word, _, rest = " ".join(text.replace(",", ", ").split()).partition(" ")
+    word, now = word.lower().rstrip(","), datetime.now()
+    tomorrow = now.date() + timedelta(days=1)
+    try:
+        if word == "tomorrow":
+            return parse_times(f"{tomorrow} {rest}") if rest else (now.astimezone() + timedelta(days=1),)
+        if word == "in":
+            seconds = parse_duration(rest)
+            return () if seconds is None else (now.astimezone() + timedelta(seconds=seconds),)
+        clock = _TWELVE_HOURS.sub(_to_24_hours, text.strip())
+    except (ValueError, OverflowError):
+        return ()
+    times, match = parse_times(text), _DAY_AND_TIME.fullmatch(clock)
+    if times and match and not match["day"]:
+        return parse_times(f"{times[0].date() + timedelta(days=1)} {clock}")
+    return times
+
+
 def _to_24_hours(match: re.Match[str]) -> str:
     """Rewrite a time such as `5pm` as `17:00`. Raise ValueError if the hour is out of range."""
     hour = int(match[1])

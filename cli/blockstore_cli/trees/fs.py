@@ -96,7 +96,7 @@ def check(name: str, repair: bool, offline: bool, mend: bool, nobody_writes: boo
 
 @fs.command("enforce-acls", epilog=example("blockstore fs enforce-acls home on"))
 @click.argument("name")
-@click.argument("state", type=click.Choice(["on", "off"]), required=False)
+@click.argument("state", type=click.Choice(["on", "off"], case_sensitive=False), required=False)
 def enforce_acls(name: str, state: str | None) -> None:
     """Show or set whether mounts enforce POSIX ACLs.
 

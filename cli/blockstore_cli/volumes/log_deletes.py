@@ -21,7 +21,7 @@ def build_log_deletes(group: str, items: str) -> click.Command:
         ),
     )
     @click.argument("name")
-    @click.argument("state", type=click.Choice(["on", "off"]), required=False)
+    @click.argument("state", type=click.Choice(["on", "off"], case_sensitive=False), required=False)
     def log_deletes(name: str, state: str | None) -> None:
         with settings().open() as store:
             if state is not None:

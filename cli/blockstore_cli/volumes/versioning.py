@@ -17,7 +17,7 @@ from blockstore_cli.address import ObjectAddress, parse_writable_address
 from blockstore_cli.files.version_output import bypass_option, format_locks, version_fields, version_option
 from blockstore_cli.output import confirm, print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
-from blockstore_cli.timestamps import format_timestamp, parse_times
+from blockstore_cli.timestamps import format_timestamp, parse_future_times
 
 RetentionMode = Literal["governance", "compliance"]
 
@@ -33,9 +33,24 @@ _mode_option = click.option(
 _yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 
 
+class _StateChoice(click.Choice):  # type: ignore[type-arg]  # generic since click 8.2
+    """A choice that ignores case, and also accepts the spellings of S3 and of `mc`."""
+
+    def __init__(self, choices: list[str], **aliases: str) -> None:
+        super().__init__(choices, case_sensitive=False)
+        self._aliases = aliases
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return super().convert(self._aliases.get(str(value).lower(), value), param, ctx)
+
+
 @click.command(cls=StoreCommand, epilog=example("blockstore bucket versioning docs on"))
 @click.argument("name")
-@click.argument("state", type=click.Choice(["on", "suspend"]), required=False)
+@click.argument(
+    "state",
+    type=_StateChoice(["on", "suspend"], enable="on", enabled="on", suspended="suspend"),
+    required=False,
+)
 def versioning(name: str, state: str | None) -> None:
     """Show or set whether a bucket keeps object versions.
 
@@ -131,7 +146,7 @@ def retain(
     "legal-hold", cls=StoreCommand, epilog=example("blockstore bucket legal-hold vault:2026.tar on")
 )
 @click.argument("target", metavar="BUCKET:NAME")
-@click.argument("state", type=click.Choice(["on", "off"]), required=False)
+@click.argument("state", type=click.Choice(["on", "off"], case_sensitive=False), required=False)
 @version_option
 def legal_hold(target: str, state: str | None, version: str | None) -> None:
     """Show or set the legal hold of an object version.
@@ -174,9 +189,12 @@ def warn_of_versions(bucket: blockstore.Bucket) -> str:
 
 
 def _parse_until(text: str) -> int:
-    times = parse_times(text)
+    times = parse_future_times(text)
     if not times or not 1970 < times[-1].year < 9999 or times[-1].timestamp() <= time.time():
-        raise InvalidRequest(f"{text!r} is not a date in the future. Use a form such as '2036-11-23 18:30'.")
+        raise InvalidRequest(
+            f"{text!r} is not a date in the future. Use a form such as '2036-11-23 18:30', 'tomorrow' or "
+            "'in 30 days'."
+        )
     return math.floor(times[-1].timestamp())
 
 

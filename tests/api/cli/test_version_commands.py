@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import time
 
 import pytest
 from msgspec.structs import replace
@@ -132,3 +133,33 @@ def test_interrupted_deletion_is_shown_and_can_be_canceled(command, store, bucke
     assert command("bucket", "versioning", "b", "on", "--json").json()["deleting"] is False
     bucket.put("a", b"stored")
     assert [version.mode for version in bucket.versions()] == ["compliance"]
+
+
+def test_s3_spellings_of_states(command, bucket):
+    for word, state in (
+        ("Suspended", "suspended"),
+        ("Enabled", "enabled"),
+        ("SUSPEND", "suspended"),
+        ("ON", "enabled"),
+    ):
+        assert command("bucket", "versioning", "b", word, "--json").json()["versioning"] == state
+    bucket.set_lock()
+    bucket.put("a", b"1")
+    for word in ("ON", "OFF"):
+        assert command("bucket", "legal-hold", "b:a", word, "--json").json()["legal_hold"] == (word == "ON")
+
+
+def test_retention_until_a_relative_time(command, bucket):
+    bucket.set_lock()
+    retain = ("bucket", "retain", "b:a", "--mode", "governance", "--json", "--until")
+    clock = time.strftime("%H:%M", time.localtime(time.time() + 5 * 3_600))
+    for text, hours_min, hours_max in (
+        ("tomorrow", 23.9, 24),
+        ("Tomorrow 5pm", 15, 42),
+        ("in 2 days", 47.9, 48),
+        (clock, 4.9, 6),
+    ):
+        bucket.put("a", b"1")
+        assert hours_min < (command(*retain, text).json()["retain_until"] - time.time()) / 3_600 <= hours_max
+    for text in ("yesterday", "tomorrow 25:00", "in", "in 99999999999 days", "13pm"):
+        command(*retain, text, code=REFUSED)

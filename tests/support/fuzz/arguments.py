@@ -59,7 +59,9 @@ ARGUMENTS: dict[str, FuzzTarget] = {
     "metadata-options": _argument(lambda text: _parse_metadata(tuple(text.split(" "))), b"a=1", b"a= b=c=d"),
     "device-name": _argument(_parse_device_and_snapshot, b"disk", b"disk@monday"),
     "retention-mode": _argument(lambda text: parse_retention(text, 2.0, 1.0), b"governance", b"COMPLIANCE"),
-    "retained-until": _argument(_parse_until, b"2126-11-23 18:30", b"2126-11-23T18:30:00.5+01:00"),
+    "retained-until": _argument(
+        _parse_until, b"tomorrow 5pm", b"in 2 days", b"2126-11-23 18:30", b"2126-11-23T18:30:00.5+01:00"
+    ),
     "deleted-since": _argument(_parse_since, b"yesterday", *_TIMES),
     "tree-snapshot": _argument(lambda text: parse_tree_snapshot(_EMPTY_VOLUME, text), *_TIMES),
     "volume-snapshot": _argument(
