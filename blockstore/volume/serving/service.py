@@ -27,7 +27,7 @@ from blockstore.codec.feature_level import (
     LEVEL_WITH_VOLUME_SETTINGS,
 )
 from blockstore.codec.files.control_record import VolumeRecord
-from blockstore.codec.files.journal_record import ClockRecord, MarkRecord, RoleRecord, adds_data
+from blockstore.codec.files.journal_record import ClockRecord, MarkRecord, RoleRecord, SkipRecord, adds_data
 from blockstore.codec.files.run_file import Result
 from blockstore.codec.messages import (
     QUOTA_SETTING,
@@ -134,6 +134,7 @@ from blockstore.volume.serving.space_admission import SpaceAdmission
 from blockstore.volume.serving.stats import amplification_stats, clone_stats, state_stats
 from blockstore.volume.serving.submitter import RecordSubmitter, send_result
 from blockstore.volume.serving.watch_driver import WatchDriver
+from blockstore.volume.versions.id_ranges import choose_skip_target, has_skipped
 
 QUIET_SECONDS = 0.05
 """Background work stops pausing this long after the last call.
@@ -249,6 +250,7 @@ class VolumeService:
         self._auditor = VolumeAuditor(tenure)
         self._guard, self._lock_clock = GuardKeeper(tenure), LockClock(world, serve_waiting)
         self._dated_at = 0.0  # The wall clock at the last `ClockRecord`.
+        self._has_own_ids = False
         self._usage = UsageService(tenure, self.journal.begin)
         control_record.before_root = lambda: this._auditor.flush()
         self.checkpointer = Checkpointer(
@@ -570,6 +572,19 @@ class VolumeService:
         self.journal.core.add(ClockRecord(float(time or wall)), None, None)
         self.journal.wake()
 
+    def _skip_used_ids(self) -> None:
+        """Give the following versions IDs that no earlier bucket of this name is likely to have used."""
+        state = self.state
+        if state.role.is_read_only:
+            return
+        self._has_own_ids = True
+        if not has_skipped(state.versioning, state.sequence):
+            target = choose_skip_target(
+                state.sequence, self._services.rng, is_mirrored=bool(state.role.lineage)
+            )
+            self.journal.core.add(SkipRecord(target), None, None)
+            self.journal.wake()
+
     def _discard_lost_writes(self, call: IncomingCall) -> None:
         """Release the fragments that hold writes which a takeover has lost."""
         if not self.repair.discard_lost_writes():
@@ -704,6 +719,8 @@ class VolumeService:
             self.journal.wake()
         if self.core.may_be_versioned or changes_versioning(record):
             self._journal_time(wall)
+            if not self._has_own_ids and self.core.may_be_versioned:
+                self._skip_used_ids()
         queued_bytes = self.memory.admit_write(record, value)
 
         def on_result(result: Result | BlockStoreError) -> None:
