@@ -91,6 +91,7 @@ nav:
       - operating/quotas.md
       - operating/schedules.md
       - operating/backup.md
+      - operating/backup-locks.md
       - operating/archives.md
       - operating/disaster-recovery.md
       - operating/mirrored-snapshots.md

@@ -64,22 +64,22 @@ install_packages() {
   record apt-get $? "$began"
 }
 
-# Put an independent S3 server on the PATH for the backup tests, which report a skip if it is missing.
-install_seaweedfs() {
-  local began=$SECONDS
-  ! command -v weed >/dev/null && command -v micromamba >/dev/null || return 0
-  echo "== installing seaweedfs"
-  timeout 10m micromamba create --quiet --yes --prefix "$PWD/.venv-seaweedfs" --override-channels --channel conda-forge \
-    seaweedfs >/dev/null
+# install_s3_server PROGRAM PACKAGE: put an independent S3 server on the PATH. Tests report a skip if it is missing.
+install_s3_server() {
+  local began=$SECONDS prefix=$PWD/.venv-$2
+  ! command -v "$1" >/dev/null && command -v micromamba >/dev/null || return 0
+  echo "== installing $2"
+  timeout 10m micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge "$2" >/dev/null
   record micromamba $? "$began"
-  mkdir -p .venv-seaweedfs/only && ln -sf ../bin/weed .venv-seaweedfs/only/weed
-  PATH="$PWD/.venv-seaweedfs/only:$PATH"
+  mkdir -p "$prefix/only" && ln -sf "../bin/$1" "$prefix/only/$1"
+  PATH="$prefix/only:$PATH"
 }
 
 run_gate() {
   step test:20
   install_packages libnbd-bin e2fsprogs
-  install_seaweedfs
+  install_s3_server weed seaweedfs
+  install_s3_server minio minio-server
   steps_in_parallel docs:5 newest-python:10
   step test-integration:65
   step lowest:10

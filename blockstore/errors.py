@@ -88,7 +88,10 @@ class FirstCopyIncomplete(InvalidRequest):
     message.
     """
 
-    next_step = "Wait for it. `blockstore mirror status` shows the progress."
+    next_step = (
+        "Wait for it. `blockstore mirror status` shows the progress. If a restore or an import of versions "
+        "created the bucket and was interrupted, run that command again."
+    )
 
 
 class _OfAThing:

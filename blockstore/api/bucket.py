@@ -546,11 +546,12 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
         at: SnapshotSelector,
         prefix: str | None = None,
         to: str | None = None,
+        from_versions: bool = False,
         dry_run: bool = False,
         on_changes: OnChanges | None = None,
         timeout: TimeLimit = OPERATION_SECONDS,
     ) -> Restored:
-        """Restore objects from a snapshot, without copying their data.
+        """Restore objects from a snapshot or from their versions, without copying their data.
 
         Selected objects that did not exist in the snapshot are deleted. If anything will change, a safety
         snapshot is taken first. To undo the restore, restore the same objects from the safety snapshot. The
@@ -565,6 +566,8 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
                 time.
             prefix: Restore all objects with this prefix. Use this instead of `names`.
             to: Restore under this name or prefix, and leave the original objects unchanged.
+            from_versions: Restore the versions that were current at the time `at`, instead of a snapshot.
+                Check `is_complete` and `blocked` in the result.
             dry_run: Report the changes without applying them.
             on_changes: A callback that receives each page of changes.
 
@@ -572,9 +575,14 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
             The numbers of added, changed and removed objects, and the name of the safety snapshot.
 
         Raises:
-            NotFound: The snapshot does not exist.
+            NotFound: The snapshot does not exist, or there are no versions of the objects or of that time.
+            InvalidRequest: `from_versions` is set, but versioning is off or suspended. Nothing was changed.
+            QuotaExceeded: The copies do not fit in the quota. Raise it and repeat the call.
         """
         plan = plan_restore(names, prefix, to)
+        if from_versions:
+            job = await self._prepare_version_restore(plan, at, timeout)
+            return await job.restore(dry_run=dry_run, on_changes=on_changes)
         return await restore(
             self._session, self._wall, plan, at, dry_run=dry_run, on_changes=on_changes, timeout=timeout
         )
@@ -586,6 +594,7 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
         at: SnapshotSelector,
         prefix: str | None = None,
         to: str | None = None,
+        from_versions: bool = False,
         dry_run: bool = False,
         on_changes: OnChanges | None = None,
         timeout: TimeLimit = OPERATION_SECONDS,
@@ -602,6 +611,9 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
             NotFound: The snapshot does not exist, or a named object exists neither now nor in the snapshot.
         """
         plan = plan_restore(names, prefix, to)
+        if from_versions:
+            job = await self._prepare_version_restore(plan, at, timeout)
+            return await job.restore_missing(dry_run=dry_run, on_changes=on_changes)
         return await restore_missing(
             self._session, plan, at, dry_run=dry_run, on_changes=on_changes, timeout=timeout
         )

@@ -7,17 +7,21 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable
 from datetime import datetime
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.messages import NEWEST_ID
+from blockstore.codec.messages import EXPIRY_SETTING, NEWEST_ID
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import InvalidRequest, ObjectLocked
 from blockstore.models.bucket import ObjectInfo, info_of, key_of
 from blockstore.models.object_history import RetentionMode, UndeleteResult, VersionId, VersionInfo, Versioning
-from blockstore.objects.restoring import OnChanges, plan_restore
+from blockstore.objects.restoring import ObjectRestorePlan, OnChanges, plan_restore
+
+if TYPE_CHECKING:
+    from blockstore.objects.versions.rewinding import VersionRestore
 
 
 class VersionMethods:
@@ -66,8 +70,8 @@ class VersionMethods:
     ) -> None:
         """Enable versioning and Object Lock permanently, and replace the default retention.
 
-        The default applies to versions that are written from now on. Without arguments, there is none. In a
-        clone, the retention dates and legal holds that it inherited take effect again.
+        The default applies to versions that are written from now on. A call without arguments removes an
+        existing default. In a clone, inherited retention dates and legal holds take effect again.
 
         Args:
             mode: `"governance"`, which the role `write` can bypass, or `"compliance"`, which no role can.
@@ -206,6 +210,20 @@ class VersionMethods:
         return await undelete(
             self._session, plan, start, dry_run=dry_run, on_changes=on_changes, timeout=timeout
         )
+
+    async def _prepare_version_restore(
+        self, plan: ObjectRestorePlan, at: object, timeout: TimeLimit
+    ) -> VersionRestore:
+        """Disabled rules count too, because they may have been enabled since that time."""
+        from blockstore.client.volume_settings import fetch_setting
+        from blockstore.expiry.rules import decode_rules
+        from blockstore.objects.versions.rewinding import VersionRestore
+
+        shortest: dict[str, int] = {}
+        for stored in decode_rules(await fetch_setting(self._session, EXPIRY_SETTING, timeout)):
+            if days := stored.rule.noncurrent_days:
+                shortest[stored.rule.prefix] = min(days, shortest.get(stored.rule.prefix, days))
+        return VersionRestore(self._session, self._wall, plan, at, shortest, timeout)
 
     async def retain(
         self,

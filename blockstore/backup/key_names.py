@@ -8,6 +8,7 @@ from contextlib import suppress
 from blockstore.backup.listing import merge_listings
 from blockstore.backup.repository import Repository
 from blockstore.codec.files.backup_file import ListingRef
+from blockstore.codec.versions import is_head, object_key, split_version_key
 from blockstore.errors import BlockStoreError, Corrupt
 from blockstore.models import block, tree
 from blockstore.models.tree_rules import DEPTH_MAX
@@ -27,12 +28,22 @@ def fetch_key_names(
     if kind == block.KIND:
         return {key: _name_device_key(key) for key in keys}
     if kind != tree.KIND or not keys:
-        return {key: key.decode(errors="backslashreplace") for key in keys}
+        return {key: name_object_key(key) for key in keys}
     paths = _TreePaths({_number_of(key) for key in keys if not key.startswith(b"e")})
     with suppress(BlockStoreError):  # The caller is already reporting damage.
         for item in merge_listings([repository.listing(ref) for ref in listings], b"e", b"j"):
             paths.add(item.key, tree.decode_inode(item.meta, "An inode"))
     return {key: paths.find_name(key) for key in keys}
+
+
+def name_object_key(key: bytes) -> str:
+    """Return the name of an object, and which version is meant unless it is the current one."""
+    name, numbers = object_key(key).decode(errors="backslashreplace"), split_version_key(key)
+    return (
+        name
+        if is_head(key)
+        else f"{name} (version {'null' if numbers is None else format(numbers[0], '016x')})"
+    )
 
 
 def _name_device_key(key: bytes) -> str:

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import TypeAlias
 
 from blockstore.backup.key_slots import read_secret
-from blockstore.errors import InvalidRequest
+from blockstore.errors import BlockStoreError, InvalidRequest
 from blockstore.runtime.disk.secret_file import read_secret_file
 from blockstore.runtime.object_store import DirectoryStore, ObjectStore
 from blockstore.s3_client.connection import S3Connection
 from blockstore.s3_client.store import BucketStore
+from blockstore.s3_client.versioned_store import EarlierStore
+from blockstore.s3_client.versions import fetch_histories
 
 RepositoryLocation: TypeAlias = ObjectStore
 
@@ -31,6 +34,27 @@ def parse_repository_location(
     if not text:
         raise InvalidRequest("The repository location is empty. Use a directory or s3://BUCKET/PREFIX.")
     return DirectoryStore(Path(text))
+
+
+def rewind_location(location: RepositoryLocation, time: float) -> RepositoryLocation:
+    """Return the read-only state that a repository in a versioned S3 bucket had at a Unix time."""
+    if not isinstance(location, BucketStore):
+        raise InvalidRequest(f"{location} is a directory. Only a repository in S3 has earlier states.")
+    return EarlierStore(location.connection, time, ("packs", "listings", "versions", "sets"))
+
+
+def is_rewound(location: RepositoryLocation) -> bool:
+    return isinstance(location, EarlierStore)
+
+
+def fetch_key_change(location: RepositoryLocation) -> float | None:
+    """Return when the recovery key of a repository in a versioned bucket was overwritten or deleted."""
+    if isinstance(location, BucketStore):
+        key = f"{location.connection.root}keys/recovery"
+        with suppress(BlockStoreError):
+            versions = fetch_histories(location.connection, key).get(key, [])
+            return versions[-2].entry.modified if len(versions) > 1 else None
+    return None
 
 
 def read_key_file(path: str | os.PathLike[str]) -> str:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Container, Iterable, Sequence, Set
 from dataclasses import dataclass
 
 from blockstore.backup.histories import VersionFile, choose_base, find_predecessors, next_number, order_of
+from blockstore.backup.object_history.companions import companion_name
 from blockstore.backup.repository import UNKNOWN_MARK, Repository, path_of
 from blockstore.backup.volume import BackupVolume
 from blockstore.codec.files.backup_file import PackRef, PredecessorCluster, VersionRecord
@@ -42,10 +43,11 @@ def make_plan(
     *,
     from_scratch: bool = False,
     at: SnapshotRecord | None = None,
+    resumes: bool = False,
 ) -> BackupPlan:
     """Plan a run, taking a new snapshot unless `at` is passed or an interrupted run can be resumed.
 
-    A run from scratch ignores all earlier versions.
+    A run from scratch ignores all earlier versions. With `resumes`, an interrupted run of `at` is resumed.
     """
     view = volume.view
     prefix = _snapshot_prefix(repository)
@@ -90,7 +92,7 @@ def make_plan(
     unread = {pack.digest for pack in packs if pack.is_unread}
     left = (left | _find_unusable_packs(repository, packs, dead)) - unread
     taken = snapshot_of(part) if at is None else at
-    if taken is None or at is not None:
+    if taken is None or (at is not None and not (resumes and snapshot_of(part) == at)):
         part = None
     if taken is None:
         taken = volume.take(choose_snapshot_name(repository, wall(), snapshots))
@@ -144,9 +146,20 @@ def partial_versions(found: Iterable[VersionFile]) -> list[VersionFile]:
 
 def has_resumable_run(volume: BackupVolume, repository: Repository) -> bool:
     """Return True if the volume has an interrupted run that can be resumed."""
-    parts = partial_versions(repository.versions(volume.view.name, {}))
-    snapshot_names = {entry.name for entry in volume.snapshots()} if parts else set[str]()
-    return any(entry.version.snapshot in snapshot_names for entry in parts)
+    names = [volume.view.name, *([companion_name(volume.view.name)] if volume.view.kind == "bucket" else [])]
+    return any(fetch_interrupted_snapshot(volume, repository, name) for name in names)
+
+
+def fetch_interrupted_snapshot(
+    volume: BackupVolume, repository: Repository, name: str
+) -> SnapshotRecord | None:
+    """Return the snapshot of the newest unfinished backup with this name, if the volume still has it."""
+    files = list(repository.versions(name, {}))
+    unfinished = {file.version.snapshot for file in partial_versions(files)}
+    snapshots = volume.snapshots() if unfinished else ()
+    finished = {file.version.snapshot for file in files if file.version.until is None}
+    newest = next((record for record in reversed(snapshots) if record.name in unfinished | finished), None)
+    return None if newest is None or newest.name in finished else newest
 
 
 def _snapshot_prefix(repository: Repository) -> str:

@@ -25,6 +25,7 @@ long it was suspended:
       publish sets after their versions.
     - Temporary `.part-…` files that were not written for a day. A run that resumes cannot commit the file and
       fails, and the next run continues.
+    - The files in `locks/` that are a day old, except the newest record.
     - Marks older than a year, except the last eight, which runs consult (`dedup.py`). Old marks keep a
       suspended prune from reusing a number and deleting versions that were held or imported in the meantime.
       This release rechecks that its mark is the latest. Release 199d93c does not, so its prunes must not be
@@ -44,11 +45,15 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from blockstore.backup.dedup import compact_index
-from blockstore.backup.histories import VersionFile, group_histories
+from blockstore.backup.histories import VersionFile, folder_of, group_histories
+from blockstore.backup.object_history.companions import find_needed_companions, find_unneeded_companions
+from blockstore.backup.object_lock import list_old_lock_files
+from blockstore.backup.plan import RUN_SECONDS_MAX
 from blockstore.backup.repository import MARKS_KEPT, Repository, order_of_set, path_of
 from blockstore.codec.files.backup_file import PackRef, PruneMark, VersionRecord
 from blockstore.errors import Busy, Corrupt, NoSpace, NotFound, UnknownFormat
 from blockstore.runtime.object_store import StoredFile
+from blockstore.s3_client.versioned_store import fetch_retained, keeps_deleted
 from blockstore.schedules.clock_skew import is_in_future
 
 GRACE_SECONDS = 20 * 3_600.0
@@ -99,6 +104,8 @@ class PruneResult:
     deleted: Sequence[str]  # versions deleted by this prune
     marked_bytes: int  # the space that a later prune will free
     freed_bytes: int
+    is_versioned: bool = False  # the repository is in a bucket that keeps deleted files
+    retained_bytes: int = 0  # deleted by this prune, but kept as noncurrent versions
 
 
 def prune(
@@ -152,18 +159,31 @@ def prune(
         files.drop_unfinished(clock - UNFINISHED_SECONDS)
         obsolete = {
             *_find_obsolete(repository, versions),
+            *list_old_lock_files(files, clock - UNFINISHED_SECONDS),
             *repository.older_marks(MARKS_KEPT, clock - MARKS_SECONDS),
         }
         for name in obsolete:
             files.delete(name)
         versions = [file for file in versions if file.path not in obsolete]
+    dropped, previous = _follow_backups(repository, versions, dropped, previous, clock, is_immediate=now)
+    companions = {folder_of(file.path) for file in versions if file.version.companion_of}
+
+    def visible(paths: Iterable[str]) -> list[str]:
+        return [path for path in paths if folder_of(path) not in companions]
+
     needed = {**dict.fromkeys(damaged, frozenset[str]()), **_read_needed_files(repository, versions, dropped)}
     if now:
         previous = PruneMark(tuple(dropped), tuple(existing))
     decision = decide_prune(previous, existing, needed, dropped)
     marked = sum(existing[name].size for name in decision.mark.dead)
     if dry_run:
-        return PruneResult(decision.mark.dropped, (), marked, 0)
+        return PruneResult(tuple(visible(decision.mark.dropped)), (), marked, 0, keeps_deleted(files))
+    # A backup goes before its companion, whose hold an earlier release may have left behind.
+    decision = replace(
+        decision, versions=sorted(decision.versions, key=lambda path: folder_of(path) in companions)
+    )
+    for path in held.intersection(dropped):
+        repository.release(path)
     if not now:
         is_ours = _put_mark(repository, number + 1, decision)
         if not is_ours or repository.latest_mark()[0] != number + 1:
@@ -189,7 +209,41 @@ def prune(
         _retire_sparse_packs(
             repository, [file for file in versions if file.path not in decision.mark.dropped]
         )
-    return PruneResult(decision.mark.dropped, decision.versions, marked - freed, freed)
+    is_versioned = keeps_deleted(files)
+    retained = (
+        sum(existing[name].size for name in fetch_retained(files, decision.files)) if is_versioned else 0
+    )
+    names = tuple(visible(decision.mark.dropped)), visible(decision.versions)
+    return PruneResult(*names, marked - freed, freed - retained, is_versioned, retained)
+
+
+def _follow_backups(
+    repository: Repository,
+    versions: Sequence[VersionFile],
+    dropped: Collection[str],
+    previous: PruneMark | None,
+    clock: float,
+    *,
+    is_immediate: bool,
+) -> tuple[list[str], PruneMark | None]:
+    """Return `dropped` and `previous`, changed so that each companion stays or goes with its backup."""
+    if not any(file.version.companion_of for file in versions):
+        return list(dropped), previous
+    all_dropped = {*dropped, *(() if previous is None or is_immediate else previous.dropped)}
+    stored = list(repository.files.list("versions"))
+    since = (
+        clock - RUN_SECONDS_MAX if is_immediate or math.isfinite(clock) else 0.0
+    )  # A dry run has no clock.
+    unneeded = find_unneeded_companions(
+        versions, all_dropped, {file.name for file in stored if file.modified > since}
+    )
+    needed = find_needed_companions(versions, all_dropped).intersection(file.path for file in versions)
+    if previous is not None:
+        remaining = find_needed_companions(versions, set(previous.dropped)).intersection(
+            file.path for file in versions
+        )
+        previous = PruneMark(tuple(path for path in previous.dropped if path not in remaining), previous.dead)
+    return sorted({*dropped, *unneeded} - needed), previous
 
 
 def _put_mark(repository: Repository, number: int, decision: PruneDecision) -> bool:

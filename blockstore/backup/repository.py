@@ -13,6 +13,7 @@
     prints/ID                           the deduplication index (`dedup.py`)
     heirs/CLUSTER                       the histories that a rebuilt cluster continues
     archives/VOLUME/ID                  the manifest of an archived volume (`archive/create.py`)
+    locks/ID                            how long Object Lock protects each file (`object_lock.py`)
 
 Files are added and deleted, but never modified. A version's file is written last and commits the version.
 Files left by an interrupted run are either reused by the next run or remain unreferenced.
@@ -58,6 +59,7 @@ from blockstore.codec.files.backup_file import (
     FrameCipher,
     Kind,
     ListingRef,
+    LockRecord,
     PackRef,
     PruneMark,
     SuccessorCluster,
@@ -66,6 +68,7 @@ from blockstore.codec.files.backup_file import (
     compress_frame,
     decode_archive_manifest,
     decode_digests,
+    decode_lock_record,
     decode_mark,
     decode_set,
     decode_successor,
@@ -192,7 +195,9 @@ class Repository:
         """
         # The exact time tells apart snapshots that two copies of one store took in the same second.
         identity = (version.name, version.cluster, str(version.volume), version.snapshot, repr(version.taken))
-        ident = self._digest("version", *identity)[:ID_BYTES].hex()
+        # A run that starts over writes another companion of the same snapshot.
+        attempt = [secrets.token_hex(8)] if version.companion_of else []
+        ident = self._digest("version", *identity, *attempt)[:ID_BYTES].hex()
         part = "" if version.until is None else f"-part-{secrets.token_hex(4)}"
         name = f"{_format_timestamp(version.taken)}-{version.sequence}-{ident}{part}"
         path = f"{self.folder_of(version.name)}/{name}"
@@ -442,15 +447,32 @@ class Repository:
 
     def hold(self, path: str) -> None:
         """Protect a version from pruning until it is released. This is idempotent."""
-        self.files.create(_hold_of(path), [b"held\n"])
+        for member in self._with_companion(path):
+            self.files.create(_hold_of(member), [b"held\n"])
 
     def release(self, path: str) -> None:
         """Remove the hold on the version at `path`."""
-        self.files.delete(_hold_of(path))
+        for member in reversed(self._with_companion(path)):
+            self.files.delete(_hold_of(member))
+
+    def _with_companion(self, path: str) -> list[str]:
+        """Return the paths to hold. Earlier releases prune a companion separately, so it needs a hold too."""
+        with suppress(Corrupt, NotFound, UnknownFormat):
+            if companion := self.read_version(path).companion:
+                return [companion, path]
+        return [path]
 
     def held(self) -> frozenset[str]:
         """Return the paths of the held versions."""
         return frozenset(stored.name.replace("holds", "versions", 1) for stored in self.files.list("holds"))
+
+    # --- Object Lock
+
+    def put_lock_record(self, path: str, record: LockRecord) -> None:
+        self._create_one("locks", path, record)
+
+    def read_lock_record(self, path: str) -> LockRecord:
+        return decode_lock_record(self._read_one("locks", path), path)
 
     # --- Key slots
 

@@ -12,6 +12,9 @@ The run finds the changes by the cheapest available method:
 Only an exact version is trusted as a base, and only while the owner's diffs are exact. Otherwise every value
 is read again, and deduplication avoids storing most of them twice.
 
+A versioned bucket is written twice. Its companion (`object_history/`) comes first and reads the values, and
+the backup of its current objects then refers to them.
+
 A crash at any point leaves only valid versions and unreferenced files. The next run resumes a partial version
 and deletes backup snapshots that no version needs. A run costs one diff, the changed values and their
 listing. It does not touch unchanged data.
@@ -25,6 +28,8 @@ from collections.abc import Callable, Generator, Iterator, Sequence, Set
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple
 
 from blockstore.backup.compare import is_unchanged_since, may_be_equal
 from blockstore.backup.dedup import DedupIndex, compact_index
@@ -37,15 +42,19 @@ from blockstore.backup.listing import (
     merge_listings,
     n_to_merge,
 )
+from blockstore.backup.object_history.source import CompanionSource, CompanionValues
 from blockstore.backup.pack_writer import PackWriter, pack_values
-from blockstore.backup.plan import BackupPlan, make_plan, partial_versions
+from blockstore.backup.plan import BackupPlan, fetch_interrupted_snapshot, make_plan, partial_versions
 from blockstore.backup.repository import UNKNOWN_MARK, Repository, path_of
 from blockstore.backup.snapshot_reader import BackupChange, BackupResult, OnProgress, SnapshotValueReader
-from blockstore.backup.versioning import OmittedHistory, fetch_omitted_history
+from blockstore.backup.versioning import describe_versioning
 from blockstore.backup.volume import BackupVolume
 from blockstore.backup.volume_settings import fetch_volume_settings
+from blockstore.client.versions import fetch_versioning
 from blockstore.codec.files.backup_file import DELETED, ListingRef, PackRef, SavedSetting, VersionRecord
 from blockstore.codec.messages import Entry, KeyChange, SnapshotRecord
+from blockstore.codec.versions import VersioningSetting, encode_versioning
+from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import AlreadyExists, Corrupt, NotFound, UnknownFormat
 from blockstore.runtime.loop.read_ahead import read_ahead
 from blockstore.version import RELEASE
@@ -86,17 +95,21 @@ class BackupRun:
     def execute(self) -> BackupResult:
         """Write the version, starting over if its base is pruned or damaged, and then clean up."""
         volume, repository = self._volume, self._repository
-        settings = volume.fetch_settings(), fetch_volume_settings(volume), volume.run(fetch_omitted_history)
+        setting = volume.run(lambda session: fetch_versioning(session, OPERATION_SECONDS))
+        extras = _Extras(volume.fetch_settings(), fetch_volume_settings(volume), describe_versioning(setting))
         from_scratch = False
         abandoned: list[str] = []
         while True:
             try:
-                plan = make_plan(volume, repository, self._wall, from_scratch=from_scratch, at=self._at)
+                companion = None
+                if setting is not None:
+                    companion = self._write_companion(setting, abandoned, from_scratch=from_scratch)
+                at, resumes = (self._at, False) if companion is None else (companion.snapshot, True)
+                plan = make_plan(
+                    volume, repository, self._wall, from_scratch=from_scratch, at=at, resumes=resumes
+                )
                 abandoned.append(plan.snapshot.name)
-                with ThreadPoolExecutor(N_THREADS, "backup") as pool:
-                    result = _VersionWriter(
-                        volume, repository, plan, pool, self._on_progress, self._partial_seconds, *settings
-                    ).run()
+                result, _ = self._write(volume, plan, extras, companion)
                 break
             except BaseExpired:
                 continue
@@ -106,12 +119,66 @@ class BackupRun:
                 from_scratch = True
         for name in {*plan.stale, *abandoned} - {plan.snapshot.name}:
             volume.drop(name)
+        self._forget_obsolete(volume, plan)
+        if companion is not None:
+            result.add_companion(companion.result)
+        return result
+
+    def _write_companion(
+        self, setting: VersioningSetting, abandoned: list[str], *, from_scratch: bool
+    ) -> _Companion:
+        """Store the bucket's object versions, and add the name of the snapshot to `abandoned`."""
+        source, repository, name = CompanionSource(self._volume), self._repository, self._volume.view.name
+        at = self._at or fetch_interrupted_snapshot(self._volume, repository, name)
+        plan = make_plan(source, repository, self._wall, from_scratch=from_scratch, at=at, resumes=True)
+        abandoned.append(plan.snapshot.name)
+        result, mark = self._write(source, plan, _Extras((), {}, "", name, encode_versioning(setting)), None)
+        self._forget_obsolete(source, plan)
+        return _Companion(repository.read_version(result.path), plan.snapshot, result, mark)
+
+    def _write(
+        self, volume: BackupVolume, plan: BackupPlan, extras: _Extras, companion: _Companion | None
+    ) -> tuple[BackupResult, int]:
+        """Write one version, and return its result and the latest mark at its publication."""
+        with ThreadPoolExecutor(N_THREADS, "backup") as pool:
+            writer = _VersionWriter(
+                volume,
+                self._repository,
+                plan,
+                pool,
+                self._on_progress,
+                self._partial_seconds,
+                extras,
+                companion,
+            )
+            return writer.run(), writer.mark
+
+    def _forget_obsolete(self, volume: BackupVolume, plan: BackupPlan) -> None:
+        repository = self._repository
         for part in partial_versions(repository.versions(volume.view.name, {})):
             if part.version.cluster in ("", volume.cluster):
                 repository.forget(part.path)
         for name in plan.notes:
             repository.forget(name)
-        return result
+
+
+class _Extras(NamedTuple):
+    """The fields of a `VersionRecord` that do not come from the snapshot."""
+
+    settings: tuple[SavedSetting, ...]
+    volume_settings: dict[str, bytes]
+    versioning: str
+    companion_of: str = ""
+    versioning_setting: bytes = b""
+
+
+class _Companion(NamedTuple):
+    """A companion that this run has published."""
+
+    version: VersionRecord
+    snapshot: SnapshotRecord
+    result: BackupResult
+    mark: int
 
 
 @dataclass(slots=True)
@@ -122,9 +189,8 @@ class _VersionWriter:
     pool: ThreadPoolExecutor
     on_progress: OnProgress
     partial_seconds: float
-    settings: tuple[SavedSetting, ...]
-    volume_settings: dict[str, bytes]
-    omitted: OmittedHistory
+    extras: _Extras
+    companion: _Companion | None
     new: list[ListingRef] = field(default_factory=list)  # this run's listings, with disjoint keys
     previous: tuple[ListingRef, ...] = ()
     n_keys: int = 0
@@ -145,7 +211,9 @@ class _VersionWriter:
         """Back up the snapshot's changes, publishing partial versions periodically, then the final."""
         plan, repository = self.plan, self.repository
         self.mark, self.is_exact = plan.mark, plan.exact
-        result = BackupResult("", plan.snapshot.name, omitted=self.omitted)
+        if self.companion is not None:
+            self.mark = min(self.mark, self.companion.mark)
+        result = BackupResult("", plan.snapshot.name)
         if plan.base is not None:
             version = plan.base.version
             self.previous, self.n_keys, self.n_bytes = version.listings, version.n_keys, version.n_bytes
@@ -221,9 +289,8 @@ class _VersionWriter:
             self.plan.ahead,
             self.plan.follows,
             self.is_exact,
-            self.settings,
-            self.volume_settings,
-            self.omitted.versioning,
+            companion="" if self.companion is None else self.companion.result.path,
+            **self.extras._asdict(),
         )
         before = min(self.mark, self.copies.mark)
         if self.repository.latest_mark()[0] > before + 1:
@@ -247,6 +314,8 @@ class _VersionWriter:
         Earlier versions' packs are marked with their listings.
         """
         listings = {path_of("listing", ref.digest) for ref in (*self.new, *self.previous)}
+        if self.companion is not None:
+            listings.update(path_of("listing", ref.digest) for ref in self.companion.version.listings)
         digests = {pack.digest for pack in self.packs.refs} | self.copies.reused_packs
         packs = {path_of("pack", digest) for digest in digests}
         unread = self.values.unread
@@ -300,23 +369,47 @@ class _VersionWriter:
             changes = (_change(key_change, listings) for page in pages for key_change in page)
         if self.plan.retired_packs or self.plan.unread:
             changes = self._with_moved(changes, listings, start)
-        for change in changes:
+        for change in self._with_stored_values(changes):
             self.n_keys += (change.item.size != DELETED) - (change.previous_size != DELETED)
             self.n_bytes += max(0, change.item.size) - max(0, change.previous_size)
             yield change
+
+    def _with_stored_values(self, changes: Iterator[BackupChange]) -> Iterator[BackupChange]:
+        """Yield `changes`, with the locations of the values that a companion already has."""
+        plan = self.plan
+        if self.companion is not None and self.companion.version.exact:
+            find = CompanionValues(self.repository, self.companion.version).find_current
+        elif (
+            self.extras.companion_of
+            and plan.base is not None
+            and plan.trusts_base
+            and self._is_own(plan.base.version)
+        ):
+            find = CompanionValues(self.repository, plan.base.version).find_moved
+        else:
+            yield from changes
+            return
+        for change in changes:
+            item = change.item
+            stored = find(item) if change.must_read and item.size else None
+            if (
+                stored is None
+                or (stored.size, stored.crc) != (item.size, item.crc)
+                or stored.is_unread
+                or _is_in(stored, plan.retired_packs)
+            ):
+                yield change
+            else:
+                yield BackupChange(item._replace(locations=stored.locations), False, change.previous_size)
+
+    def _is_own(self, version: VersionRecord) -> bool:
+        return (version.cluster, version.volume) == (self.volume.cluster, self.volume.view.volume)
 
     def _with_moved(
         self, changes: Iterator[BackupChange], listings: Sequence[ListingReader], start: bytes
     ) -> Iterator[BackupChange]:
         """Yield `changes` plus the values that are in retired packs or were unreadable last time."""
-        to_move = self.plan.retired_packs | self.plan.unread
-
-        def must_move(item: ListingItem) -> bool:
-            return any(
-                isinstance(location.pack, PackRef) and location.pack.digest in to_move
-                for location in item.locations
-            )
-
+        must_move = partial(_is_in, packs=self.plan.retired_packs | self.plan.unread)
         change = next(changes, None)
         for item in filter(must_move, merge_listings(listings, start)):
             while change is not None and change.item.key < item.key:
@@ -357,6 +450,11 @@ class _VersionWriter:
         base = self.plan.base
         assert base is not None
         return self.plan.trusts_base and is_unchanged_since(base.version, self.volume, previous, entry)
+
+
+def _is_in(item: ListingItem, packs: Set[bytes]) -> bool:
+    """Return True if a part of the value is in one of the packs with these digests."""
+    return any(isinstance(part.pack, PackRef) and part.pack.digest in packs for part in item.locations)
 
 
 def _item_of(key: bytes, entry: Entry) -> ListingItem:

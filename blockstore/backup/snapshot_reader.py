@@ -9,7 +9,6 @@ from typing import NamedTuple
 from blockstore.backup.listing import ListingItem, PackLocation
 from blockstore.backup.pack_writer import ValuePiece, split_value
 from blockstore.backup.repository import Repository
-from blockstore.backup.versioning import OmittedHistory
 from blockstore.backup.volume import BackupVolume
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.files.backup_file import (
@@ -70,7 +69,18 @@ class BackupResult:
     """The keys in `unread` whose values are intact but exceed `OBJECT_BYTES_MAX`."""
     names: dict[bytes, str] = field(default_factory=dict)
     """The object name, path or byte range of each key in `unread`."""
-    omitted: OmittedHistory = field(default_factory=OmittedHistory)
+    n_versions: int | None = None
+    """The noncurrent versions and delete markers in the backup of a versioned bucket."""
+
+    def add_companion(self, companion: BackupResult) -> None:
+        """Include the work and the failures of the run that stored the bucket's object versions."""
+        self.n_versions = companion.n_keys - self.n_keys
+        self.n_read_bytes += companion.n_read_bytes
+        self.n_stored_bytes += companion.n_stored_bytes
+        self.n_reread = companion.n_reread
+        self.unread |= companion.unread
+        self.oversized |= companion.oversized
+        self.names |= companion.names
 
     def note_if_oversized(self, item: ListingItem) -> bool:
         """Record the item as unread and return True if it is too large for a backup."""

@@ -21,6 +21,8 @@ from blockstore.backup.histories import (
 )
 from blockstore.backup.key_slots import read_secret
 from blockstore.backup.locations import parse_repository_location, read_key_file
+from blockstore.backup.object_history.companions import volume_name, without_companions
+from blockstore.backup.object_lock import LockResult, extend_locks
 from blockstore.backup.plan import choose_snapshot_name, has_resumable_run
 from blockstore.backup.rebuild.sets import list_deleted
 from blockstore.backup.repository import Repository, open_repository
@@ -45,6 +47,7 @@ from blockstore.codec.messages import (
 )
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound
 from blockstore.ids import VolumeId
+from blockstore.s3_client.store import BucketStore
 from blockstore.schedules.retention import Rules, remaining
 
 log = logging.getLogger("blockstore.backup")
@@ -67,6 +70,7 @@ class BackupSource(BlockingHandle, Protocol):
     def schedules(self) -> list[ScheduleView]: ...
     def backup_schedules(self) -> list[BackupScheduleView]: ...
     def _note_backup(self, volume: VolumeId, repository: str, taken: float) -> None: ...
+    def _note_backup_locks(self, repository: str, problem: str) -> None: ...
 
 
 def lower_priority() -> None:
@@ -111,6 +115,8 @@ def back_up(
     *,
     is_alone: bool = True,
     on_notice: Callable[[str], None] = log.warning,
+    on_extended: OnProgress = lambda n_files, n_bytes: None,
+    on_locked: Callable[[LockResult], None] = lambda result: None,
 ) -> Iterator[tuple[str, BackupResult | BlockStoreError]]:
     """Back up the named volumes, or all, and yield the result of each.
 
@@ -119,6 +125,8 @@ def back_up(
     yielded for each volume whose newest version still needs a damaged pack. Deleted volumes and those of
     other stores count only for damage that this run found, because no later run of this store can repair
     them.
+
+    In a repository with Object Lock, the run ends by extending the locks. A failure to do so is a notice.
     """
     damaged_at_start = damaged = set(repository.damaged_packs())
     for n_passes in range(1, PASSES_MAX + 1):
@@ -126,18 +134,37 @@ def back_up(
         for name, result in _run_pass(store, repository, names, credentials, begin, is_alone):
             if isinstance(result, BackupResult):
                 completed.add(result.path)
+                if result.n_versions is not None:
+                    completed.add(repository.read_version(result.path).companion)
             yield name, result
         damaged_before, damaged = damaged, set(repository.damaged_packs())
         affected = fetch_affected(repository, damaged - damaged_before)
-        repairable = [history.name for history in affected if history.newest.path in completed]
+        repairable = sorted(
+            {volume_name(each.newest.version) for each in affected if each.newest.path in completed}
+        )
         if not repairable or n_passes == PASSES_MAX:
             break
         on_notice(
             f"The repository contains damaged data for {', '.join(repairable)}. Running the backup again to "
             "replace that data."
         )
+    locks = extend_locks(repository, on_extended)
+    report_locks(store, repository, locks)
+    if locks.problem:
+        on_notice(f"warning: {locks.problem}")
+    elif locks.until:
+        on_locked(locks)
     if damaged:
         yield from _report_damage(store, repository, damaged, damaged - damaged_at_start)
+
+
+def report_locks(store: BackupSource, repository: Repository, locks: LockResult) -> None:
+    """Raise or clear the store's warning about the repository's locks."""
+    try:
+        if isinstance(repository.files, BucketStore):
+            store._note_backup_locks(str(repository.files), locks.problem)
+    except BlockStoreError as error:
+        log.info("backup_status_update_failed repository=%s why=%s", repository.files, error)
 
 
 def _report_damage(
@@ -147,7 +174,7 @@ def _report_damage(
     views = {view.name: view for view in (*store.buckets(), *store.block_devices(), *store.file_trees())}
     newly_affected = {history.newest.path for history in fetch_affected(repository, new_packs)}
     for history in fetch_affected(repository, packs):
-        name, location = history.name, repository.files
+        name, location = volume_name(history.newest.version), repository.files
         error = Corrupt(f"The newest backup of {name!r}", "it refers to a pack file that failed its checksum")
         if name in views and BackupVolume(bridge_of(store), views[name]).cluster in history.clusters:
             error.next_step = (
@@ -179,7 +206,7 @@ def _run_pass(
         NotFound: A named volume does not exist.
     """
     with reserve_cpu_for_clients(store) if is_alone else nullcontext():
-        earlier = [] if names else list(repository.versions("", {}))  # before the volumes are listed
+        earlier = [] if names else without_companions(repository.versions("", {}))  # before the volumes
         views = {view.name: view for view in (*store.buckets(), *store.block_devices(), *store.file_trees())}
         versions: list[str] = []
         in_set: list[str] = []  # the volume name of each version
@@ -371,7 +398,7 @@ def select_own_versions(found: Iterable[VersionFile], store: BackupSource) -> li
     if not views:
         return []
     cluster = BackupVolume(bridge_of(store), views[0]).cluster
-    all_histories = group_histories(found)
+    all_histories = group_histories(without_companions(found))
     is_alone = all(history.clusters[0] in ("", cluster) for history in all_histories)
     return [
         file
@@ -389,7 +416,7 @@ def find_retention_reasons(
     Each history is evaluated separately.
     """
     reasons: dict[str, Collection[str]] = {}
-    for history in group_histories(found):
+    for history in group_histories(without_companions(found)):
         taken = [file.version.taken for file in history.versions]
         retained = remaining(taken, rules, zone, in_order=True, now=time.time() if now is None else now)
         reasons.update(zip((file.path for file in history.versions), map(tuple, retained), strict=True))

@@ -24,6 +24,7 @@ from blockstore.backup.histories import (
 )
 from blockstore.backup.key_names import fetch_key_names
 from blockstore.backup.listing import ListingItem
+from blockstore.backup.object_history.companions import volume_name
 from blockstore.backup.pack_reader import read_values
 from blockstore.backup.rebuild.sets import is_lost_version
 from blockstore.backup.repository import README, Repository, digest_of, path_of
@@ -63,6 +64,7 @@ def verify_files(
     needed = _read_needed_sizes(repository, versions, problems)
     problems.update(_find_lost_versions(repository, versions, problems))
     present = {file.path for file in versions}
+    problems.update(_find_lost_companions(repository, versions))
     for manifest in repository.read_manifests(problems).values():
         for path in {manifest.version, *(snapshot.version for snapshot in manifest.snapshots)} - present:
             problems.setdefault(path, f"it is missing, and the archive of {manifest.name} needs it")
@@ -134,6 +136,18 @@ def _find_lost_versions(
             elif all(is_lost_version(path, history, newest) for history in by_folder[folder_of(path)]):
                 lost[path] = f"it is missing, and only older versions of {name or 'that volume'} remain"
     return lost
+
+
+def _find_lost_companions(repository: Repository, versions: Iterable[VersionFile]) -> dict[str, str]:
+    """List the files again, because a run or a prune may have changed a pair during the first listing."""
+    paired = [file for file in versions if file.version.companion and file.version.until is None]
+    present = {stored.name for stored in repository.files.list("versions")} if paired else set[str]()
+    return {
+        file.version.companion: f"it is missing, so version {file.name} of "
+        f"{file.version.name} has only current objects"
+        for file in paired
+        if file.path in present and file.version.companion not in present
+    }
 
 
 def _read_needed_sizes(
@@ -211,8 +225,11 @@ def verify_values(
 ) -> Iterator[UnreadableValue]:
     """Read the values of all versions, or only those in the packs `within`, and yield the failures."""
     with ThreadPoolExecutor(N_THREADS) as pool:
-        for ref, versions in _listings(repository.versions("", {})).items():
-            volume, names = versions[0].version.name, tuple(sorted({file.name for file in versions}))
+        files = list(repository.versions("", {}))
+        backups = {file.version.companion: file for file in files}
+        for ref, versions in _listings(files).items():
+            volume = volume_name(versions[0].version)
+            names = tuple(sorted({backups.get(file.path, file).name for file in versions}))
             failures: list[UnreadableValue] = []
             try:
                 items = (

@@ -1,38 +1,34 @@
-"""What a backup keeps of a versioned bucket: its current objects, and the state of versioning."""
+"""The state of versioning as a backup records it, for restores without the bucket's history."""
 
 from __future__ import annotations
-
-from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from blockstore.client.session import VolumeSession
 from blockstore.client.versions import change_versioning, fetch_versioning
-from blockstore.codec.messages import FetchUsage
+from blockstore.codec.feature_level import LEVEL_WITH_VERSIONS
+from blockstore.codec.messages import SkipSequences
+from blockstore.codec.versions import VersioningSetting
 from blockstore.config import OPERATION_SECONDS
-from blockstore.errors import Busy, InvalidRequest, Unavailable
+from blockstore.errors import InvalidRequest
+from blockstore.volume.versions.id_ranges import choose_skip_target
 
 ENABLED, SUSPENDED, LOCKED = "enabled", "suspended", "locked"
 """The values of a backup version's `versioning`, which is empty for a volume that was never versioned."""
 
 
-class OmittedHistory(NamedTuple):
-    """A volume's state of versioning, and its number of noncurrent versions and delete markers."""
-
-    versioning: str = ""
-    n_versions: int | None = 0  # None if the owner has not finished counting.
-
-
-async def fetch_omitted_history(session: VolumeSession) -> OmittedHistory:
-    """Fetch what a backup of the volume would omit now."""
-    setting = await fetch_versioning(session, OPERATION_SECONDS)
+def describe_versioning(setting: VersioningSetting | None) -> str:
     if setting is None:
-        return OmittedHistory()
-    state = LOCKED if setting.is_locked else SUSPENDED if setting.is_suspended else ENABLED
-    try:
-        return OmittedHistory(state, (await session.request(FetchUsage(), OPERATION_SECONDS)).n_versions)
-    except (Busy, Unavailable):  # A missing count must not cost a backup.
-        return OmittedHistory(state, None)
+        return ""
+    return LOCKED if setting.is_locked else SUSPENDED if setting.is_suspended else ENABLED
+
+
+async def skip_used_ids(session: VolumeSession, sequence: int) -> None:
+    """Keep later versions clear of the IDs that a lost bucket used before and after `sequence`."""
+    if await session.cluster.supports_level(LEVEL_WITH_VERSIONS, OPERATION_SECONDS):
+        await session.request(
+            SkipSequences(choose_skip_target(sequence, session.cluster.rng)), OPERATION_SECONDS
+        )
 
 
 async def start_versioning(session: VolumeSession, state: str) -> bool:

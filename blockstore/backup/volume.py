@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from typing import Any, TypeVar
 
+from msgspec.structs import replace
+
 from blockstore.api.bridge import Bridge
 from blockstore.api.internal import resources_of
 from blockstore.api.store import Store
@@ -220,9 +222,28 @@ class BackupVolume:
             lambda session: session.request(WriteMany(tuple(changes)), OPERATION_SECONDS, values)
         )
 
-    def put(self, key: bytes, meta: bytes, value: ValueSource) -> None:
-        """Store a value and its metadata under `key` unconditionally."""
+    def put(self, write: KeyWrite, value: ValueSource) -> None:
+        """Store a value with the key and the metadata of `write`, unconditionally."""
+        key, meta = write.key, write.meta or b""
         self._run_in_session(lambda session: session.put(key, meta, value, ANY, OPERATION_SECONDS))
+
+
+class RenamedVolume(BackupVolume):
+    """A volume that a backup run stores under another name, without settings or cleanup."""
+
+    def __init__(self, volume: BackupVolume, name: str) -> None:
+        self._source, self.view, self.error = volume, replace(volume.view, name=name), None
+        self.cluster, self.cluster_created = volume.cluster, volume.cluster_created
+
+    def _run_in_session(self, work: Callable[[VolumeSession], Coroutine[Any, Any, T]]) -> T:
+        return self._source.run(work)
+
+    def fetch_settings(self) -> tuple[SavedSetting, ...]:
+        """Return no settings, because a manifest or the regular backup holds them."""
+        return ()
+
+    def drop(self, name: str) -> None:
+        """Keep the snapshots, which the regular backups need."""
 
 
 def check_may_back_up(bridge: Bridge, view: VolumeView) -> None:

@@ -32,7 +32,8 @@ LEVELS: Final = {
     ),
     7: (
         "Floors of open journal chunks; reports of unreadable fragment files and of refused clients; "
-        "cache leases; the hosts and processes of mounts; public access blocks and ownership controls."
+        "cache leases; the hosts and processes of mounts; public access blocks and ownership controls; "
+        "warnings about the locks of backups."
     ),
 }
 
@@ -44,6 +45,7 @@ LEVEL_WITH_ARCHIVES: Final = 5
 LEVEL_WITH_ARCHIVE_CHECKS: Final = 6
 LEVEL_WITH_AUDIT: Final = 5
 LEVEL_WITH_AUTHORITIES: Final = 2
+LEVEL_WITH_BACKUP_LOCKS: Final = 7
 LEVEL_WITH_BUCKET_SETTINGS: Final = 5
 LEVEL_WITH_CACHE_LEASES: Final = 7
 LEVEL_WITH_CLAIMS: Final = 5

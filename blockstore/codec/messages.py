@@ -230,7 +230,7 @@ WireMessage = (
     | FetchMirrors | Mirrors | ChangePeer | ChangeMirror | RecordMirrorReport | FetchPeerAccess | PeerAccess
     | MuteFact | UnmuteFact | FetchVitals | Vitals | AddDisk | DiskAdded | CheckDisk | DiskWarnings
     | RemoveDisk | DiskRemoval | FetchDiskDependents | DiskDependents | FetchNodeDependents | ReplaceNodes
-    | SetSchedule | ListSchedules | Schedules | SetBackupSchedule | NoteBackup
+    | SetSchedule | ListSchedules | Schedules | SetBackupSchedule | NoteBackup | NoteBackupLocks
     | FetchBucketSettings | BucketSettings | SetBucketSetting
 )  # fmt: skip
 """The messages sent over RPC connections."""

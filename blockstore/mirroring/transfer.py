@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import Protocol
 
 import trio
 from msgspec.structs import replace
@@ -25,6 +26,7 @@ from blockstore.mirroring.fetcher import ValueFetcher
 from blockstore.mirroring.plan import DiffCursor, Step, batch_steps, listing_as_diff, merge_diffs, split_steps
 from blockstore.mirroring.versions_driver import check_new_versions, move_versions
 from blockstore.mirroring.window import Window
+from blockstore.runtime.interfaces import Buffer
 from blockstore.runtime.loop.owned_nursery import OwnedNursery
 
 REQUEST_SECONDS = StallSeconds(60.0)
@@ -255,35 +257,49 @@ class Transfer:
             await keepalive.open()
             try:
                 keepalive.start_soon(partial(_keep_alive, session))
-                await self._stream(session, step)
+                open_value = partial(self._source.fetcher.open_value, step.entry, self._until)
+                await stream_value(session, step, open_value, partial(self._commit, session), self._tally)
             finally:
                 await keepalive.close()
         self._tally.add(n_keys=1)
 
-    async def _stream(self, session: VolumeSession, step: Step) -> None:
-        """Copy a value piece by piece, and start over if a takeover at the mirror loses its pieces."""
-        rejections = RewriteBudget(session, REQUEST_SECONDS)
-        while True:
-            stream = self._source.fetcher.open_value(step.entry, self._until)
-            collector, copied_bytes = session.new_collector(REQUEST_SECONDS), 0
-            try:
-                while piece := await stream.read(PIECE_BYTES):
-                    await collector.add(await session.write_extents(memoryview(piece), None, REQUEST_SECONDS))
-                    copied_bytes += len(piece)
-                    self._tally.add(copied_bytes=len(piece))
-                    del piece  # The budget covers one piece.
-                await collector.finish()
-                mutation = replace(step.mutation, extents=tuple(collector.extents))
-                if collector.is_segmented:
-                    staged = await collector.commit_staged(mutation.size, mutation.crc)
-                    mutation = KeyMutation(mutation.key, mutation.meta, source=staged)
-                await self._commit(session, [step._replace(mutation=mutation)])
-                return
-            except StaleEpoch as error:
-                rejections.add(collector.extents, error)
-                self._tally.add(copied_bytes=-copied_bytes)
-            finally:
-                await collector.discard()
+
+class VerifiedStream(Protocol):
+    async def read(self, n_bytes: int) -> Buffer:
+        """Return the next bytes of a value. Raise `Corrupt` instead of ending a value that is not intact."""
+        ...
+
+
+async def stream_value(
+    session: VolumeSession,
+    step: Step,
+    open_value: Callable[[], VerifiedStream],
+    commit: Callable[[Sequence[Step]], Awaitable[None]],
+    tally: Tally,
+) -> None:
+    """Copy a value piece by piece, and start over if a takeover at the mirror loses its pieces."""
+    rejections = RewriteBudget(session, REQUEST_SECONDS)
+    while True:
+        stream = open_value()
+        collector, copied_bytes = session.new_collector(REQUEST_SECONDS), 0
+        try:
+            while piece := await stream.read(PIECE_BYTES):
+                await collector.add(await session.write_extents(memoryview(piece), None, REQUEST_SECONDS))
+                copied_bytes += len(piece)
+                tally.add(copied_bytes=len(piece))
+                del piece  # The budget covers one piece.
+            await collector.finish()
+            mutation = replace(step.mutation, extents=tuple(collector.extents))
+            if collector.is_segmented:
+                staged = await collector.commit_staged(mutation.size, mutation.crc)
+                mutation = KeyMutation(mutation.key, mutation.meta, source=staged)
+            await commit([step._replace(mutation=mutation)])
+            return
+        except StaleEpoch as error:
+            rejections.add(collector.extents, error)
+            tally.add(copied_bytes=-copied_bytes)
+        finally:
+            await collector.discard()
 
 
 async def _keep_alive(session: VolumeSession) -> None:

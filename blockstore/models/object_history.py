@@ -125,11 +125,15 @@ class Restored(msgspec.Struct, frozen=True, gc=False):
     For a block device, only `changed` is used, and it counts ranges of 1 MiB instead of objects.
 
     Attributes:
-        snapshot: The name of the snapshot that was restored.
+        snapshot: The name of the snapshot that was restored, or `""` for a restore from versions.
         added: The number of objects that were recreated.
         changed: The number of objects that were reverted to their version in the snapshot.
         removed: The number of objects that were deleted.
         safety: The name of the snapshot that preserves the previous state, or `""` if none was needed.
+        blocked: The names that a restore from versions skipped, because another client changed them.
+        unknown: The names that it left unchanged, because their version of that time may have been deleted.
+        warnings: Sentences that say what else the versions cannot show.
+        is_complete: False if a name is unknown, or if expiry or a later start of versioning may hide names.
     """
 
     snapshot: str
@@ -137,6 +141,10 @@ class Restored(msgspec.Struct, frozen=True, gc=False):
     changed: int
     removed: int
     safety: str
+    blocked: tuple[str, ...] = ()
+    unknown: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+    is_complete: bool = True
 
 
 @public("blockstore")
@@ -144,18 +152,24 @@ class MissingRestoreResult(msgspec.Struct, frozen=True, gc=False):
     """The result of `restore_missing`. For a dry run, it describes what would happen.
 
     Attributes:
-        snapshot: The name of the snapshot.
+        snapshot: The name of the snapshot, or `""` for a restore from versions.
         added: The number of objects, or files and directories, that were restored.
         differing: The names that exist in another version, which was left unchanged. Files are compared by
             size and modification time, and directories by mode, owner and extended attributes.
         blocked: The names that could not be restored, because another client created them during the restore
             or because another type of file is in the way.
+        unknown: As in `Restored`.
+        warnings: As in `Restored`.
+        is_complete: As in `Restored`.
     """
 
     snapshot: str
     added: int
     differing: tuple[str, ...]
     blocked: tuple[str, ...]
+    unknown: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+    is_complete: bool = True
 
 
 def change_of(change: KeyChange) -> Change:

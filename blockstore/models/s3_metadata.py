@@ -7,6 +7,7 @@ entries and need no new metadata format.
     :upload        the multipart upload that created the object
     :upload-lock   `MODE/UNTIL/HOLD`, the lock that this upload requested; it protects nothing by itself
     :import        `SOURCE/CRC32C`, where SOURCE is a hash of the imported S3 object version
+    :import-id     the ID that a version had in the S3 bucket from which its history was imported
     :content-type  the header as it was sent; likewise for the rest of `STORED_HEADERS`
     :tags          the object's tags as a JSON object
     :native-etag   `SEQUENCE/MARK`, which keeps the S3 ETag of an object without `:etag` when its tags change
@@ -30,6 +31,7 @@ ETAG: Final = ":etag"
 UPLOAD: Final = ":upload"
 UPLOAD_LOCK: Final = ":upload-lock"
 IMPORT: Final = ":import"
+IMPORT_ID: Final = ":import-id"
 TAGS: Final = ":tags"
 NATIVE_ETAG: Final = ":native-etag"
 CHECKSUM: Final = ":checksum"
@@ -41,7 +43,9 @@ STORED_HEADERS: Final = (
     "content-type", "cache-control", "content-disposition", "content-encoding", "content-language", "expires",
 )  # fmt: skip
 
-_CONTENT_ENTRIES: Final = (ETAG, UPLOAD, UPLOAD_LOCK, IMPORT, NATIVE_ETAG, CHECKSUM, PART_CHECKSUMS, PARTS)
+_CONTENT_ENTRIES: Final = (
+    ETAG, UPLOAD, UPLOAD_LOCK, IMPORT, IMPORT_ID, NATIVE_ETAG, CHECKSUM, PART_CHECKSUMS, PARTS,
+)  # fmt: skip
 
 _is_etag = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?").fullmatch
 _is_sequence = re.compile(r"[0-9a-f]{1,16}").fullmatch

@@ -19,16 +19,25 @@ import re
 import tempfile
 from collections.abc import Callable, Iterable, Mapping, Set
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import IO, Any, Literal, NamedTuple, Protocol
 
 from blockstore.codec.checksum import crc32c
-from blockstore.errors import Corrupt, InvalidRequest, NotFound, PermissionDenied, PreconditionFailed
+from blockstore.errors import (
+    BlockStoreError,
+    Corrupt,
+    InvalidRequest,
+    NotFound,
+    PermissionDenied,
+    PreconditionFailed,
+)
 from blockstore.ids import MiB
 from blockstore.models.bucket import ObjectInfo, crc_of_etag, key_of
 from blockstore.models.s3_metadata import IMPORT, s3_etag, with_etag
 from blockstore.s3_client.connection import S3Connection
 from blockstore.s3_client.listing import S3ListEntry
 from blockstore.s3_client.reader import BucketReader, ObjectHeaders
+from blockstore.s3_client.versions import fetch_lock_configuration, fetch_versioning_status, list_versions
 
 CONCURRENCY = 8
 PIECE_BYTES = 16 * MiB
@@ -61,6 +70,35 @@ class ImportResult(NamedTuple):
     left_out: dict[str, str]  # Maps each skipped name to the reason.
 
 
+def open_source(
+    url: str, on_wait: Callable[[str], None] | None, settings: Mapping[str, str] | None = None
+) -> BucketReader:
+    bucket, _, path = url.removeprefix("s3://").strip("/").partition("/")
+    return BucketReader(S3Connection(f"s3://{bucket}", on_wait, settings), path)
+
+
+def no_folder(source: BucketReader) -> NotFound:
+    error = NotFound(f"folder {source.prefix!r} in {source}", "folder", source.prefix)
+    error.next_step = "Check the prefix. The source must be a bucket or a folder, not a single object."
+    return error
+
+
+def fetch_omitted_history(source: BucketReader) -> tuple[int | None, bool | None]:
+    """Return the number of noncurrent versions and delete markers, and whether the source has Object Lock.
+
+    Either is None if the source does not say.
+    """
+    s3, n_versions, has_lock = source.connection, None, None
+    with suppress(BlockStoreError):
+        if not fetch_versioning_status(s3):
+            return 0, False
+    with suppress(BlockStoreError):
+        n_versions = sum(each.is_marker or not each.is_latest for each in list_versions(s3, source.prefix))
+    with suppress(BlockStoreError):
+        has_lock = fetch_lock_configuration(s3) is not None
+    return n_versions, has_lock
+
+
 def import_objects(
     url: str,
     bucket: ImportTarget,
@@ -80,8 +118,7 @@ def import_objects(
     replaced, `before_replacing` receives their names before the first write. `on_stored` receives the name of
     each object that was written.
     """
-    source_bucket, _, path = url.removeprefix("s3://").strip("/").partition("/")
-    source = BucketReader(S3Connection(f"s3://{source_bucket}", on_wait, settings), path)
+    source = open_source(url, on_wait, settings)
     existing = {info.name: info for info in bucket.list(prefix)}
     counts = [0, 0, 0]
     skipped: dict[str, str] = {}
@@ -113,16 +150,12 @@ def import_objects(
     with ThreadPoolExecutor(CONCURRENCY, "import") as pool:
         try:
             entries = list(source.list())
-            if path and not entries:
-                error = NotFound(f"folder {source.prefix!r} in {source}", "folder", source.prefix)
-                error.next_step = (
-                    "Check the prefix. The source must be a bucket or a folder, not a single object."
-                )
-                raise error
+            if source.prefix and not entries:
+                raise no_folder(source)
             versions = {_version_of(source, entry) for entry in entries} if existing else set()
             plan: list[tuple[str, S3ListEntry, _Action]] = []
             for entry in entries:
-                if not _is_folder_marker(entry):
+                if not is_folder_marker(entry):
                     name = prefix + entry.key.removeprefix(source.prefix)
                     action = _choose_action(source, entry, existing.get(name), versions)
                     plan.append((name, entry, "replace" if action == "keep" and not keep_newer else action))
@@ -139,7 +172,7 @@ def import_objects(
     return ImportResult(counts[0], counts[1], counts[2], skipped)
 
 
-def _is_folder_marker(entry: S3ListEntry) -> bool:
+def is_folder_marker(entry: S3ListEntry) -> bool:
     """Return True for the empty placeholder objects that consoles create to represent folders."""
     return entry.key.endswith("/") and not entry.size
 
@@ -166,7 +199,7 @@ def _choose_action(
     return "equal" if has_same_data else "keep"
 
 
-def _import_mark(source: BucketReader, entry: S3ListEntry, crc: int) -> str:
+def import_mark(source: BucketReader, entry: S3ListEntry, crc: int) -> str:
     """Return the metadata value that identifies the imported source version and its CRC."""
     return f"{_version_of(source, entry)}/{crc:08x}"
 
@@ -182,20 +215,26 @@ def _copy_object(
 ) -> None:
     """Download one S3 object, verify it, and store it with its metadata and ETag if `target` is current."""
     with tempfile.SpooledTemporaryFile(PIECE_BYTES) as file:  # Buffer the object until it is verified.
-        fetched = md5, crc, headers = _fetch(source, entry, file)
-        is_trusted = source.is_protected or not _MD5.fullmatch(headers.etag) or headers.etag == md5
-        if not is_trusted and _fetch(source, entry, None) != fetched:
-            raise Corrupt(f"{entry.key} of {source}", "two reads returned different content")
-        metadata = {MTIME: f"{entry.modified:.9f}", **headers.user_metadata}
-        metadata |= {f":{header}": value for header, value in headers.standard.items()}
-        # The ETag of the response names the version that was read, which may be newer than the listing.
-        metadata[IMPORT] = _import_mark(source, entry._replace(etag=headers.etag), crc)
-        # Clients verify downloads against an ETag that looks like an MD5, so that one must be the real MD5.
-        etag = headers.etag if _MULTIPART_ETAG.fullmatch(headers.etag) else md5
-        file.seek(0)
+        metadata, _ = download(source, entry, file)
         content = file.read() if entry.size <= PIECE_BYTES else file
-        metadata, expected = with_etag(metadata, etag, crc), None if target is None else target.etag
+        expected = None if target is None else target.etag
         bucket.put(name, content, metadata=metadata, if_absent=target is None, if_etag=expected)
+
+
+def download(source: BucketReader, entry: S3ListEntry, file: IO[bytes]) -> tuple[dict[str, str], int]:
+    """Fill and rewind `file`, and return the metadata and the CRC-32C of the verified object."""
+    fetched = md5, crc, headers = _fetch(source, entry, file)
+    is_trusted = source.is_protected or not _MD5.fullmatch(headers.etag) or headers.etag == md5
+    if not is_trusted and _fetch(source, entry, None) != fetched:
+        raise Corrupt(f"{entry.key} of {source}", "two reads returned different content")
+    metadata = {MTIME: f"{entry.modified:.9f}", **headers.user_metadata}
+    metadata |= {f":{header}": value for header, value in headers.standard.items()}
+    # The ETag of the response names the version that was read, which may be newer than the listing.
+    metadata[IMPORT] = import_mark(source, entry._replace(etag=headers.etag), crc)
+    # Clients verify downloads against an ETag that looks like an MD5, so that one must be the real MD5.
+    etag = headers.etag if _MULTIPART_ETAG.fullmatch(headers.etag) else md5
+    file.seek(0)
+    return with_etag(metadata, etag, crc), crc
 
 
 def _fetch(
@@ -206,7 +245,7 @@ def _fetch(
     n_bytes, crc, headers = 0, 0, None
     for start in range(0, max(1, entry.size), PIECE_BYTES):  # An empty object has headers too.
         try:
-            piece = source.read(entry.key, start, min(PIECE_BYTES, entry.size - start))
+            piece = source.read(entry.key, start, min(PIECE_BYTES, entry.size - start), entry.version)
         except PermissionDenied as error:  # The object is archived or has its own key. Skip only this one.
             raise InvalidRequest(str(error)) from error
         headers = headers or piece.headers

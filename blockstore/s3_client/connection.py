@@ -147,18 +147,19 @@ class S3Connection:
 
     def store(self, n_bytes: int) -> Any:
         """Return an obstore store whose timeout suits a transfer of `n_bytes`."""
-        seconds = self._timeout_seconds(n_bytes)
-        store = self._stores.get((seconds, self.checksum))
+        seconds, checksum = self._timeout_seconds(n_bytes), self.checksum  # Another thread may change it.
+        store = self._stores.get((seconds, checksum))
         if store is None:
-            store = self._stores[seconds, self.checksum] = self._create_store(self.prefix, seconds)
+            options = {"aws_checksum_algorithm": checksum} if checksum else {}
+            store = self._stores[seconds, checksum] = self._create_store(self.prefix, seconds, options)
         return store
 
-    def store_at(self, url: str, n_bytes: int) -> Any:
-        """Return an obstore store that uses `url` verbatim as the bucket's URL."""
+    def store_at(self, url: str, n_bytes: int, headers: Mapping[str, str] | None = None) -> Any:
+        """Return an obstore store that uses `url` verbatim as the bucket's URL, and also sends `headers`."""
         options = {"aws_endpoint_url": url, "aws_virtual_hosted_style_request": "true"}
         if self._environment.get("AWS_ENDPOINT_URL_S3"):
             options["aws_endpoint_url_s3"] = url  # it takes precedence over `aws_endpoint_url`
-        return self._create_store("", self._timeout_seconds(n_bytes), **options)
+        return self._create_store("", self._timeout_seconds(n_bytes), options, headers)
 
     def _timeout_seconds(self, n_bytes: int) -> int:
         """Return the timeout for a transfer.
@@ -170,17 +171,20 @@ class S3Connection:
             seconds *= 2
         return seconds
 
-    def _create_store(self, prefix: str, seconds: int, **options: str) -> Any:
+    def _create_store(
+        self, prefix: str, seconds: int, options: dict[str, str], headers: Mapping[str, str] | None = None
+    ) -> Any:
         """Create an obstore client for `prefix` with the given timeout and no built-in retries."""
         config: Any = {name.lower(): value for name, value in self._settings.items()} | options
-        if self.checksum:
-            config["aws_checksum_algorithm"] = self.checksum
+        client: Any = {"allow_http": self.is_plain, "timeout": timedelta(seconds=seconds)}
+        if headers:
+            client["default_headers"] = dict(headers)
         try:
             return self._store_class(
                 self.bucket,
                 prefix=prefix or None,
                 config=config,
-                client_options={"allow_http": self.is_plain, "timeout": timedelta(seconds=seconds)},
+                client_options=client,
                 retry_config={"max_retries": 0},
             )
         except self.exceptions.BaseError as error:
@@ -211,6 +215,11 @@ class S3Connection:
             return endpoint if is_host else f"{endpoint}/{self.bucket}"
         region = environment.get("AWS_REGION") or environment.get("AWS_DEFAULT_REGION") or "us-east-1"
         return f"https://s3.{region}.amazonaws.com/{self.bucket}"
+
+    @property
+    def root(self) -> str:
+        """The start of the keys of all files."""
+        return f"{self.prefix}/" if self.prefix else ""
 
     def request(self, name: str, work: Callable[[Any], T], n_bytes: int = 0) -> T:
         """Call `work` with an obstore store, retrying transient failures. Errors become BlockStoreError."""

@@ -47,8 +47,12 @@ _DENIED = {
         ),
     ),
     "InvalidToken": ("the session token is not valid", "Check AWS_SESSION_TOKEN, or unset it."),
+    "InvalidObjectState": (
+        "the object is in an archive storage class, such as Glacier, and must be restored there first",
+        "Run `aws s3api restore-object`, and try again when the restore has finished.",
+    ),
 }
-"""The explanation and remedy for each authentication error code."""
+"""The explanation and remedy for each error code with the status 403."""
 
 _WRONG_REGION_CODES = {
     "PermanentRedirect",

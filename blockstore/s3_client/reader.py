@@ -7,11 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import Any, NamedTuple
-from urllib.parse import quote
 
 from blockstore.errors import InvalidRequest
 from blockstore.s3_client.connection import S3Connection
-from blockstore.s3_client.listing import IGNORED_PARAMETER, S3ListEntry, list_objects
+from blockstore.s3_client.listing import S3ListEntry, format_url, list_objects
 
 _STANDARD_ATTRIBUTES = (
     "Cache-Control",
@@ -54,6 +53,10 @@ class BucketReader:
     def __str__(self) -> str:
         return self._s3.url
 
+    @property
+    def connection(self) -> S3Connection:
+        return self._s3
+
     def stop_retrying(self) -> None:
         """Stop retrying failed requests."""
         self._s3.retry.stop_retrying()
@@ -62,26 +65,22 @@ class BucketReader:
         """Yield all objects below the prefix."""
         return list_objects(self._s3, self.prefix)
 
-    def read(self, key: str, start: int, length: int) -> S3ObjectRange:
-        """Read a range of an object. With a `length` of 0, only the headers are read.
+    def read(self, key: str, start: int, length: int, version: str = "") -> S3ObjectRange:
+        """Read a range of an object or version. With a `length` of 0, only the headers are read.
 
         Raises:
             InvalidRequest: No URL can address the key, or the library cannot decode the object's headers.
         """
-        parts = key.split("/")
-        if {".", ".."} & set(parts):
-            raise InvalidRequest(
-                f"Cannot read {key!r} from S3 because a URL cannot contain the path segments '.' or '..'."
-            )
-        is_path = all(parts) and key.isprintable()
+        url, is_path = format_url(self._s3, key, {}), all(key.split("/")) and key.isprintable()
 
         def read(store: Any) -> S3ObjectRange:
             name = key
             if not is_path:
                 name = "-"
-                store = self._s3.store_at(f"{self._s3.address()}/{quote(key)}?{IGNORED_PARAMETER}", length)
+                store = self._s3.store_at(url, length)
             try:
-                options = {"range": (start, start + length)} if length else {}
+                options: Any = {"range": (start, start + length)} if length else {}
+                options |= {"version": version} if version else {}
                 response = self._s3.library.get(store, name, options=options)
             except self._s3.exceptions.GenericError as error:
                 if "contained non UTF-8 characters" in str(error):  # Retrying would not help.

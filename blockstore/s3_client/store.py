@@ -44,6 +44,10 @@ class BucketStore:
     def __str__(self) -> str:
         return self._s3.url
 
+    @property
+    def connection(self) -> S3Connection:
+        return self._s3
+
     def stop_retrying(self) -> None:
         """Stop retrying, so that waiting requests fail immediately."""
         self._s3.retry.stop_retrying()
@@ -105,6 +109,9 @@ class BucketStore:
                 return False
             return True
 
+        had_checksum = bool(
+            self._s3.checksum
+        )  # Another thread may enable it while this request is in flight.
         try:
             return self._s3.try_once(name, put, len(content))
         except NotFound as error:
@@ -112,7 +119,7 @@ class BucketStore:
                 raise Unavailable(f"{self} reported a conflicting write to {name}.") from error
             raise
         except InvalidRequest as error:
-            if self._s3.checksum or not _requires_checksum(str(error)):
+            if had_checksum or not _requires_checksum(str(error)):
                 raise
             self._s3.checksum = CHECKSUM
             return self._put_once(name, content, mode)
@@ -176,7 +183,7 @@ class BucketStore:
             return
         # obstore mistakes an error with status 200 for an empty page, which would make a prune delete live
         # data.
-        root = f"{self._s3.prefix}/" if self._s3.prefix else ""
+        root = self._s3.root
         prefix = f"{root}{folder}/" if folder else root
         for rest in list_objects(self._s3, prefix, root + last if last else ""):
             name = rest.key.removeprefix(root)

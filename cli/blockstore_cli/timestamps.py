@@ -236,6 +236,18 @@ def parse_snapshot_or_time(volume: HasSnapshots, text: str) -> str | datetime:
     return times[0]
 
 
+def parse_one_time(text: str) -> datetime:
+    """Return the time that `text` means, or raise InvalidRequest if it is invalid or ambiguous."""
+    times = parse_times(text)
+    if not times or not 1 < times[0].year < 9999:
+        raise InvalidRequest(
+            f"{text!r} is not a valid time. Use a time such as '2026-11-23 18:30' or '2h ago'."
+        )
+    if len(times) > 1:
+        raise ambiguous_time_error(text, times)
+    return times[0]
+
+
 def check_unambiguous(text: str, times: Sequence[datetime], taken: float) -> None:
     """Raise InvalidRequest if the readings of `text` select different versions.
 

@@ -15,10 +15,12 @@ from blockstore.client.group_snapshot import take_group_snapshot
 from blockstore.client.history import fetch_group_snapshot
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
+from blockstore.codec.feature_level import LEVEL_WITH_BACKUP_LOCKS
 from blockstore.codec.messages import (
     BackupScheduleView,
     ListSchedules,
     NoteBackup,
+    NoteBackupLocks,
     ScheduleView,
     SetBackupSchedule,
     SetSchedule,
@@ -263,6 +265,13 @@ class SnapshotMethods(StoreBase):
         await self._control(NoteBackup(volume, repository, taken, request), timeout)
 
     note_backup = _note_backup
+
+    async def _note_backup_locks(
+        self, repository: str, problem: str, *, timeout: TimeLimit = OPERATION_SECONDS
+    ) -> None:
+        """Record for `status` why the repository's locks were not extended. An empty text clears that."""
+        if await self._cluster.supports_level(LEVEL_WITH_BACKUP_LOCKS, timeout):
+            await self._control(NoteBackupLocks(repository, problem, self._cluster.next_request()), timeout)
 
 
 def _default_time_zone() -> str:

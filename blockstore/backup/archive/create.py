@@ -10,10 +10,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, TypeVar
-
-from msgspec.structs import replace
+from collections.abc import Sequence
 
 from blockstore.api.internal import bridge_of
 from blockstore.backup.archive.location import check_location
@@ -35,7 +32,7 @@ from blockstore.backup.repository import Repository
 from blockstore.backup.run import BackupRun
 from blockstore.backup.snapshot_reader import OnProgress
 from blockstore.backup.verify import record_damage_in
-from blockstore.backup.volume import BackupVolume
+from blockstore.backup.volume import BackupVolume, RenamedVolume
 from blockstore.backup.volume_settings import fetch_volume_settings
 from blockstore.client.history import take_snapshot
 from blockstore.client.session import VolumeSession
@@ -46,7 +43,6 @@ from blockstore.codec.files.backup_file import (
     ArchivedSnapshot,
     ArchiveManifest,
     SavedSchedule,
-    SavedSetting,
     VersionRecord,
 )
 from blockstore.codec.messages import ArchiveView, SnapshotRecord
@@ -64,26 +60,6 @@ from blockstore.errors import (
     data_of,
 )
 from blockstore.objects.multipart import count_uploads
-
-T = TypeVar("T")
-
-
-class _RenamedVolume(BackupVolume):
-    """A volume that a backup run stores under the archive's name, without settings or cleanup."""
-
-    def __init__(self, volume: BackupVolume, name: str) -> None:
-        self._source, self.view, self.error = volume, replace(volume.view, name=name), None
-        self.cluster, self.cluster_created = volume.cluster, volume.cluster_created
-
-    def _run_in_session(self, work: Callable[[VolumeSession], Coroutine[Any, Any, T]]) -> T:
-        return self._source.run(work)
-
-    def fetch_settings(self) -> tuple[SavedSetting, ...]:
-        """Return no settings, because the manifest holds them."""
-        return ()
-
-    def drop(self, name: str) -> None:
-        """Keep the snapshots of regular backups, which they need if the archive is canceled."""
 
 
 def open_source(store: ArchiveSource, name: str) -> BackupVolume:
@@ -185,7 +161,7 @@ def _store_and_verify(
     """Make the repository hold a verified copy, and return the record to commit."""
     last = _freeze(store, volume, archive)
     named = sorted(_fetch_named_snapshots(volume), key=lambda record: (record.sequence, record.created))
-    source, on_progress = _RenamedVolume(volume, archive.backup_name), on_stage("stored")
+    source, on_progress = RenamedVolume(volume, archive.backup_name), on_stage("stored")
     paths = [_store_snapshot(source, repository, snapshot, on_progress) for snapshot in (*named, last)]
     version = _read_back(volume, repository, paths, on_stage("verified"))
     schedules = (entry for entry in store.schedules() if entry.volume == archive.volume)

@@ -26,6 +26,7 @@ from blockstore.backup.histories import (
     predecessors_after,
     written_by,
 )
+from blockstore.backup.object_history.companions import companion_name
 from blockstore.backup.rebuild.sets import is_lost_version, may_be_newer, was_deleted
 from blockstore.backup.repository import Repository, taken_of
 from blockstore.codec.files.backup_file import SuccessorCluster, VersionSet
@@ -147,7 +148,8 @@ def plan_rebuild(repository: Repository, until: float = math.inf, cluster: str =
     """
     damaged: dict[str, str] = {}
     all_sets = repository.sets(damaged)  # first, because a run publishes its set after its versions
-    versions = [file for file in repository.versions("", damaged) if not is_archive_name(file.version.name)]
+    files = list(repository.versions("", damaged))
+    versions = [file for file in files if not is_archive_name(file.version.name)]
     all_histories = group_histories(versions)
     lineage = choose_lineage(repository, all_histories, all_sets, cluster)
     own = histories_of(lineage, all_histories, cluster)
@@ -182,6 +184,10 @@ def plan_rebuild(repository: Repository, until: float = math.inf, cluster: str =
         path for entry in all_sets if entry.cluster not in lineage.clusters for path in entry.versions
     )
     irrelevant = (irrelevant - set(full.versions)) | set(full.deleted or ())
+    companions = {repository.folder_of(companion_name(history.name)) for history in all_histories}
+    irrelevant.update(
+        path for path in damaged if folder_of(path) in companions
+    )  # The restore reports its own.
     _report_damaged_versions(plan, names, irrelevant, until)
     unfinished = [
         entry.version.name
@@ -190,6 +196,13 @@ def plan_rebuild(repository: Repository, until: float = math.inf, cluster: str =
         and entry.version.cluster in lineage.clusters
         and entry.version.taken <= until
         and entry.path not in irrelevant
+    ]
+    unfinished += [
+        version.companion_of
+        for _, version in files
+        if version.companion_of not in {"", *own}
+        and version.cluster in lineage.clusters
+        and full.taken < version.taken <= until
     ]
     for name in (*full.failed, *unfinished):
         if name not in plan.volumes:

@@ -58,8 +58,10 @@ def restore_versioning(volume: BackupVolume, selected: VersionFile, notify: Noti
         notify(f"The versioning setting of {name} was not restored: {error}")
         return error
     notify(
-        f"Versioning of {name} is {'suspended' if state == SUSPENDED else 'enabled'}. The backup holds only "
-        "current objects, without their version IDs."
+        f"Versioning of {name} is {'suspended' if state == SUSPENDED else 'enabled'}. It gets only the "
+        "current objects, with new version IDs."
+        + " `backup restore --history` restores all versions into a new bucket."
+        * bool(selected.version.companion)
     )
     if state == LOCKED:
         notify(f"Object Lock was not restored. To enable it again, run `blockstore bucket lock {name}`.")

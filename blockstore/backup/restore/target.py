@@ -8,10 +8,14 @@ from typing import Protocol
 from blockstore.admin.stored_policy import pin_stored_domain
 from blockstore.api.blocking_device import BlockDevice
 from blockstore.api.internal import bridge_of
+from blockstore.backup.object_history.loader import check_not_loading
 from blockstore.backup.store_backup import BackupSource
+from blockstore.backup.versioning import skip_used_ids
 from blockstore.backup.volume import BackupVolume
+from blockstore.client.volume_roles import fetch_role
 from blockstore.codec.files.backup_file import VersionRecord
 from blockstore.codec.messages import VolumeView
+from blockstore.config import OPERATION_SECONDS
 
 
 class RestoreTarget(BackupSource, Protocol):
@@ -56,3 +60,13 @@ def create_device(
         name, n_bytes, policy=pin_stored_domain(version.policy, len(store.nodes()))
     )
     return BackupVolume(bridge_of(store), _fetch_by_name(store, version.kind)[name]), device
+
+
+def prepare_bucket(volume: BackupVolume, version: VersionRecord, *, is_new: bool) -> None:
+    """Prepare a bucket for a restore without history. A new one avoids the version IDs of the backup."""
+    if not is_new:
+        check_not_loading(
+            volume.view.name, volume.run(lambda session: fetch_role(session, OPERATION_SECONDS))
+        )
+    elif version.versioning:
+        volume.run(lambda session: skip_used_ids(session, version.sequence))

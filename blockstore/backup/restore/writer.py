@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Protocol
 
 from blockstore.backup.listing import ListingItem
 from blockstore.backup.pack_reader import ValuePart, read_values
 from blockstore.backup.repository import Repository
 from blockstore.backup.restore.plan import OnStep, RestoreCounts, RestoreStep
-from blockstore.backup.volume import BackupVolume
+from blockstore.client.session import ValueSource
 from blockstore.codec.messages import ANY, KeyWrite
 from blockstore.config import BATCH_KEYS_MAX, INLINE_BYTES_MAX
 from blockstore.errors import BlockStoreError, Corrupt, data_of
@@ -23,8 +24,15 @@ BATCH_BYTES = 512 * KiB
 WRITES_IN_FLIGHT = 4
 
 
+class WriteTarget(Protocol):
+    """A `BackupVolume` or a `HistoryLoader`."""
+
+    def change(self, changes: Sequence[KeyWrite], values: Sequence[Buffer]) -> None: ...
+    def put(self, write: KeyWrite, value: ValueSource) -> None: ...
+
+
 def apply_restore(
-    steps: Iterator[RestoreStep], volume: BackupVolume, repository: Repository, on_progress: OnStep
+    steps: Iterator[RestoreStep], volume: WriteTarget, repository: Repository, on_progress: OnStep
 ) -> tuple[RestoreCounts, list[tuple[bytes, BlockStoreError]]]:
     """Apply the steps, and return their counts and the keys with unreadable backups, which are skipped."""
     counts = RestoreCounts()
@@ -60,10 +68,14 @@ def apply_restore(
     return counts, damaged
 
 
+def _write_of(key: bytes, item: ListingItem) -> KeyWrite:
+    return KeyWrite(key, item.meta, item.size, item.crc, ANY)
+
+
 class _RestoreWriter:
     """A writer that batches small values and keeps several requests in flight."""
 
-    def __init__(self, volume: BackupVolume, repository: Repository, pool: ThreadPoolExecutor) -> None:
+    def __init__(self, volume: WriteTarget, repository: Repository, pool: ThreadPoolExecutor) -> None:
         self._volume, self._repository, self._pool = volume, repository, pool
         self._in_flight: deque[Future[None]] = deque()
         self._changes: list[KeyWrite] = []
@@ -83,15 +95,15 @@ class _RestoreWriter:
         """Write a value that is in memory: in a batch if it is small, otherwise separately."""
         item, data = part.item, part.data
         if len(data) <= INLINE_BYTES_MAX:
-            self.add(KeyWrite(key, item.meta, item.size, item.crc, ANY), data)
+            self.add(_write_of(key, item), data)
         else:
             self._begin(
-                lambda: self._volume.put(key, item.meta, _RewindableValue(item, self._repository, data))
+                lambda: self._volume.put(_write_of(key, item), _RewindableValue(item, self._repository, data))
             )
 
     def put_large(self, key: bytes, kept: ListingItem) -> None:
         """Start a background put that streams a value from the repository."""
-        self._begin(lambda: self._volume.put(key, kept.meta, _RewindableValue(kept, self._repository)))
+        self._begin(lambda: self._volume.put(_write_of(key, kept), _RewindableValue(kept, self._repository)))
 
     def _send(self) -> None:
         """Start writing the queued batch in the background, if it is not empty."""

@@ -55,10 +55,10 @@ COMPRESSION_LEVEL: Final = 3
 _RAW, _ZSTD = b"\0", b"\1"
 _TAG_BYTES = 16
 
-Kind = Literal["pack", "listing", "version", "mark", "leave", "set", "heir", "prints", "archive"]
+Kind = Literal["pack", "listing", "version", "mark", "leave", "set", "heir", "prints", "archive", "locks"]
 _KINDS: Final[dict[Kind, int]] = {
     "pack": 1, "listing": 2, "version": 3, "mark": 4, "leave": 5, "set": 6, "heir": 7,
-    "prints": 8, "archive": 9,
+    "prints": 8, "archive": 9, "locks": 10,
 }  # fmt: skip
 
 
@@ -242,6 +242,24 @@ class VersionRecord(msgspec.Struct, frozen=True):
     versioning: str = ""  # "enabled", "suspended" or "locked" for a versioned bucket. From release 0.4.0 on.
     restrictions: tuple[SavedSetting, ...] = ()
     """Only in files: those `settings` that releases before 0.5.0 would fail to restore."""
+    companion: str = ""  # The path of the backup with the bucket's object versions. From release 0.5.0 on.
+    companion_of: str = ""  # In a companion, the name of its bucket.
+    versioning_setting: bytes = b""  # In a companion, the bucket's encoded `VersioningSetting`.
+
+
+class CompanionMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The metadata of an item in a companion's listing."""
+
+    meta: bytes
+    stamp: bytes
+    sequence: int
+
+
+class LockRecord(msgspec.Struct, frozen=True):
+    """The dates up to which Object Lock is known to protect the files of a repository."""
+
+    mode: str
+    dates: dict[bytes, int]  # Unix times, by a hash of the file's name and S3 version ID.
 
 
 class PruneMark(msgspec.Struct, frozen=True):
@@ -350,6 +368,8 @@ _version = msgspec.msgpack.Decoder(VersionRecord).decode
 _set = msgspec.msgpack.Decoder(VersionSet).decode
 _successor = msgspec.msgpack.Decoder(SuccessorCluster).decode
 _mark = msgspec.msgpack.Decoder(PruneMark).decode
+_companion_meta = msgspec.msgpack.Decoder(CompanionMeta).decode
+_lock_record = msgspec.msgpack.Decoder(LockRecord).decode
 _digests = msgspec.msgpack.Decoder(list[bytes]).decode
 _encode = msgspec.msgpack.Encoder().encode
 _WithSettings = TypeVar("_WithSettings", VersionRecord, ArchiveManifest)
@@ -423,6 +443,20 @@ def decode_archive_manifest(body: bytes, where: str) -> ArchiveManifest:
     """Decode the manifest of an archive, or raise `Corrupt`."""
     try:
         return _merge_restrictions(_manifest(body))
+    except MALFORMED as error:
+        raise Corrupt(where, str(error)) from None
+
+
+def decode_companion_meta(meta: bytes) -> CompanionMeta:
+    try:
+        return _companion_meta(meta)
+    except MALFORMED as error:
+        raise Corrupt("The backup of an object's version", str(error)) from None
+
+
+def decode_lock_record(body: bytes, where: str) -> LockRecord:
+    try:
+        return _lock_record(body)
     except MALFORMED as error:
         raise Corrupt(where, str(error)) from None
 

@@ -286,6 +286,14 @@ class BackupRunRecord(_Record, frozen=True, tag=14):
     error: str  # Empty on success.
 
 
+class BackupLocksRecord(_Record, frozen=True, tag=80):
+    """Key `backup-locks/<repository>`: why the last backup could not extend the locks. Level 7."""
+
+    repository: str
+    problem: str
+    reported: float  # Unix time.
+
+
 class BackupRecord(_Record, frozen=True, tag=15):
     """Key `backup/<volume id>`: the volume's latest backup in a repository."""
 
@@ -454,6 +462,7 @@ ControlRecord = (
     | ScheduleRecord
     | BackupScheduleRecord
     | BackupRunRecord
+    | BackupLocksRecord
     | BackupRecord
     | MuteRecord
     | EvictionRecord

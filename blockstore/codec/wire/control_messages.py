@@ -919,6 +919,14 @@ class NoteBackup(Request[Ok], frozen=True, tag=138):
     request: RequestId
 
 
+class NoteBackupLocks(Request[Ok], frozen=True, tag=280):
+    """A request to record why a repository's locks were not extended, or that they were. Needs level 7."""
+
+    repository: str
+    problem: str
+    request: RequestId
+
+
 class ListSchedules(Request[Schedules], frozen=True, tag=135):
     pass
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from blockstore.codec.files.control_record import Transaction
 from blockstore.codec.messages import (
     NoteBackup,
+    NoteBackupLocks,
     Ok,
     SetBackupSchedule,
     SetSchedule,
@@ -56,6 +57,15 @@ async def note_backup(context: CallContext, call: IncomingCall, message: NoteBac
     now = context.clock.wall()
     await submit_change(
         context, call, message.request, lambda: backups.note_backup(context.replica.views, message, now)
+    )
+    return Ok(), ()
+
+
+async def note_backup_locks(context: CallContext, call: IncomingCall, message: NoteBackupLocks) -> Response:
+    """Raise or clear the warning about a repository's locks."""
+    now = context.clock.wall()
+    await submit_change(
+        context, call, message.request, lambda: backups.note_backup_locks(context.replica.views, message, now)
     )
     return Ok(), ()
 

@@ -21,6 +21,7 @@ from blockstore.codec.files.control_record import (
     ArchiveRecord,
     AuditMarkRecord,
     AuthorityRecord,
+    BackupLocksRecord,
     BackupRecord,
     BackupRunRecord,
     BackupScheduleRecord,
@@ -106,6 +107,10 @@ def repository_key(repository: str) -> str:
 def backup_run_key(repository: str) -> str:
     """Return the key of the result of the last scheduled backup to a repository."""
     return f"backup-run/{repository}"
+
+
+def backup_locks_key(repository: str) -> str:
+    return f"backup-locks/{repository}"
 
 
 def backup_key(volume: VolumeId) -> str:
@@ -497,6 +502,9 @@ class Views:
     def schedules(self) -> tuple[ScheduleRecord, ...]:
         """Return all snapshot schedules."""
         return self._all("schedule/", ScheduleRecord)
+
+    def backup_lock_problems(self) -> tuple[BackupLocksRecord, ...]:
+        return self._all("backup-locks/", BackupLocksRecord)
 
     def backup_schedules(self) -> tuple[BackupScheduleRecord, ...]:
         return self._all("repository/", BackupScheduleRecord)

@@ -7,12 +7,25 @@ from __future__ import annotations
 
 import math
 
-from blockstore.codec.files.control_record import BackupRecord, BackupScheduleRecord, Transaction
-from blockstore.codec.messages import BackupScheduleView, BackupView, NoteBackup, SetBackupSchedule
+from blockstore.codec.feature_level import LEVEL_WITH_BACKUP_LOCKS
+from blockstore.codec.files.control_record import (
+    BackupLocksRecord,
+    BackupRecord,
+    BackupScheduleRecord,
+    Transaction,
+)
+from blockstore.codec.messages import (
+    BackupScheduleView,
+    BackupView,
+    NoteBackup,
+    NoteBackupLocks,
+    SetBackupSchedule,
+)
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import (
     Views,
     backup_key,
+    backup_locks_key,
     backup_run_key,
     node_key,
     repository_key,
@@ -27,6 +40,7 @@ REPOSITORIES_MAX = 16
 LOCATION_CHARS_MAX = 1_000
 SECRET_CHARS_MAX = 4_000
 VARIABLES_MAX = 16
+PROBLEM_CHARS_MAX = 1_000
 
 
 def set_backup_schedule(views: Views, message: SetBackupSchedule, now: float) -> Transaction | None:
@@ -39,6 +53,7 @@ def set_backup_schedule(views: Views, message: SetBackupSchedule, now: float) ->
         draft.rely_on(key)
         draft.delete(key)
         draft.delete(backup_run_key(message.place))
+        draft.delete(backup_locks_key(message.place.rstrip("/")))
         return draft.finish(message.request)
     check_level(views)
     parse_schedule(message.keep, message.zone, message.minute)
@@ -86,6 +101,25 @@ def note_backup(views: Views, message: NoteBackup, now: float = math.inf) -> Tra
         backup_key(message.volume),
         BackupRecord(message.volume, message.place[:LOCATION_CHARS_MAX], taken),
     )
+    return draft.finish(message.request)
+
+
+def note_backup_locks(views: Views, message: NoteBackupLocks, now: float) -> Transaction | None:
+    """Build a transaction that stores or clears a repository's problem. Only the newest ones are kept."""
+    repository, records = message.repository[:LOCATION_CHARS_MAX], views.backup_lock_problems()
+    others = [record for record in records if record.repository != repository]
+    if views.common_level() < LEVEL_WITH_BACKUP_LOCKS or (
+        not message.problem and len(others) == len(records)
+    ):
+        return None
+    draft, key = TransactionBuilder(views), backup_locks_key(repository)
+    draft.rely_on(key)
+    if not message.problem:
+        draft.delete(key)
+        return draft.finish(message.request)
+    for record in sorted(others, key=lambda record: -record.reported)[REPOSITORIES_MAX - 1 :]:
+        draft.delete(backup_locks_key(record.repository))
+    draft.put(key, BackupLocksRecord(repository, message.problem[:PROBLEM_CHARS_MAX], now))
     return draft.finish(message.request)
 
 

@@ -14,7 +14,7 @@ from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.client.versions import fetch_version_pages, fetch_versioning, stamp_of
 from blockstore.codec.messages import ABSENT, ChangeKeys, Entry, KeyMutation, ListVersions
-from blockstore.codec.versions import is_head, object_key
+from blockstore.codec.versions import VersioningSetting, is_head, object_key
 from blockstore.errors import InvalidRequest, PreconditionFailed
 from blockstore.models.bucket import key_of, name_of, prefix_key
 from blockstore.models.object_history import Change, UndeleteResult
@@ -47,14 +47,9 @@ async def undelete(
     timeout: TimeLimit,
 ) -> UndeleteResult:
     """Bring back the plan's objects that were deleted at or after the Unix time `since`."""
-    await _check_enabled(session, timeout)
-    listings = (
-        [ListVersions(prefix_key(plan.prefix), limit=reading.PAGE_VERSIONS)]
-        if plan.names is None
-        else [ListVersions(key_of(name), is_exact=True) for name in dict.fromkeys(plan.names)]
-    )
+    await check_enabled(session, timeout)
     n_added, blocked = 0, list[str]()
-    for listing in listings:
+    for listing in listings_of(plan):
         async with aclosing(_fetch_deleted(session, listing, since, timeout)) as batches:
             async for batch in batches:
                 changed = [] if dry_run else await _copy_unchanged(session, batch, timeout)
@@ -68,7 +63,15 @@ async def undelete(
     return UndeleteResult(n_added, tuple(blocked))
 
 
-async def _check_enabled(session: VolumeSession, timeout: TimeLimit) -> None:
+def listings_of(plan: ObjectRestorePlan) -> list[ListVersions]:
+    """Return the requests that begin to list the versions of the plan's objects."""
+    if plan.names is None:
+        return [ListVersions(prefix_key(plan.prefix), limit=reading.PAGE_VERSIONS)]
+    return [ListVersions(key_of(name), is_exact=True) for name in dict.fromkeys(plan.names)]
+
+
+async def check_enabled(session: VolumeSession, timeout: TimeLimit) -> VersioningSetting:
+    """Return the bucket's setting, or raise `InvalidRequest` if a write could destroy a version."""
     setting = await fetch_versioning(session, timeout)
     if setting is None:
         raise InvalidRequest(
@@ -79,6 +82,7 @@ async def _check_enabled(session: VolumeSession, timeout: TimeLimit) -> None:
             f"Versioning of bucket {session.name!r} is suspended, so a write could destroy a null version. "
             f"Run `blockstore bucket versioning {session.name} on` first."
         )
+    return setting
 
 
 async def _fetch_deleted(

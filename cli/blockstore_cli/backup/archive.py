@@ -31,6 +31,7 @@ from blockstore.backup.volume_settings import RULES
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, kind_words
 from blockstore.formatting import escape_name, format_size
 from blockstore_cli.backup.archive_checks import check, unwatch, watch
+from blockstore_cli.backup.locks import extend_and_report
 from blockstore_cli.backup.unlock import key_option, unlock_repository
 from blockstore_cli.output import ProgressLine, confirm, format_table, print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
@@ -106,6 +107,7 @@ def create(name: str, repository: str, yes: bool, key_file: Path | None) -> None
         )
         with _show_stages() as on_stage:
             record = create_archive(store, volume, files, on_stage)
+    extend_and_report(files)
     print_result(
         _report(record),
         f"Archived {name} ({format_size(record.size)}, named snapshots: {record.snapshots:,}). Its only copy "

@@ -1,4 +1,4 @@
-"""The `blockstore backup` group, with init, run, list, verify, prune, export, import and drill."""
+"""The `blockstore backup` group, with init, run, list, verify, export, import and drill."""
 
 from __future__ import annotations
 
@@ -11,29 +11,26 @@ from blockstore.api.internal import bridge_of
 from blockstore.backup.histories import EARLY, group_histories, matches_cluster, newest_of
 from blockstore.backup.key_names import fetch_key_names
 from blockstore.backup.mirror import copy_repository
+from blockstore.backup.object_history.companions import without_companions
+from blockstore.backup.object_lock import LockResult
 from blockstore.backup.objects import list_backed_up_objects
-from blockstore.backup.prune import PruneResult, prune
-from blockstore.backup.rebuild.sets import remove_from_sets
 from blockstore.backup.repository import Repository, create
 from blockstore.backup.snapshot_reader import BackupResult, OnProgress
 from blockstore.backup.store_backup import (
     back_up,
     fetch_valid_credentials,
-    find_retention_reasons,
     lower_priority,
 )
 from blockstore.backup.verify import drill, schedule_repair, verify_files, verify_values
-from blockstore.backup.versioning import LOCKED, OmittedHistory
 from blockstore.backup.volume import BackupVolume
-from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound, SnapshotHeld
+from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound
 from blockstore.formatting import escape_name, format_size
-from blockstore.schedules.normalization import normalize_rules, normalize_zone
-from blockstore.schedules.retention import parse_rules
-from blockstore.schedules.slots import parse_zone
 from blockstore_cli.address import parse_object_address
 from blockstore_cli.backup.archive_checks import record_verification
-from blockstore_cli.backup.holds_and_keys import find_versions, hold, release
+from blockstore_cli.backup.holds_and_keys import hold, release
 from blockstore_cli.backup.holds_and_keys import key as key_group
+from blockstore_cli.backup.locks import describe_locks, extend
+from blockstore_cli.backup.prune import prune_versions
 from blockstore_cli.backup.rebuild import rebuild
 from blockstore_cli.backup.restore import (
     at_option,
@@ -48,11 +45,11 @@ from blockstore_cli.backup.unlock import (
     key_option,
     locate_repository,
     read_new_secret,
+    repository_at_option,
     unlock_in_background,
     unlock_repository,
 )
-from blockstore_cli.output import ProgressLine, confirm, format_table, print_notice, print_result
-from blockstore_cli.renamed_option import RenamedOption
+from blockstore_cli.output import ProgressLine, format_table, print_notice, print_result
 from blockstore_cli.settings import CommandGroup, LocalCommand, example, settings
 from blockstore_cli.timestamps import format_timestamp
 
@@ -73,6 +70,8 @@ backup.add_command(hold)
 backup.add_command(release)
 backup.add_command(key_group)
 backup.add_command(unschedule)
+backup.add_command(extend)
+backup.add_command(prune_versions)
 
 
 @backup.command("init", cls=LocalCommand, epilog=example("blockstore backup init /mnt/disk/backups"))
@@ -106,7 +105,7 @@ def run(repository: str, names: tuple[str, ...], key_file: Path | None) -> None:
     command again. Unreadable data is reported and skipped, and the next backup retries it.
     """
     lower_priority()
-    progress = ProgressLine("read", 0, 0)
+    progress, locked = ProgressLine("read", 0, 0), ProgressLine("locked", 0, 0)
     exit_code, will_retry = 0, False
 
     def begin(name: str) -> OnProgress:
@@ -114,11 +113,22 @@ def run(repository: str, names: tuple[str, ...], key_file: Path | None) -> None:
         progress = ProgressLine(f"{name}: read", 0, 0)
         return progress.advance
 
+    def report_locks(result: LockResult) -> None:
+        locked.end()
+        print_notice(describe_locks(result))
+
     with unlock_in_background(repository, key_file) as wait_for_repository, settings().open() as store:
         files = wait_for_repository()
         is_empty = True
         results = back_up(
-            store, files, names, lambda: fetch_valid_credentials(store), begin, on_notice=print_notice
+            store,
+            files,
+            names,
+            lambda: fetch_valid_credentials(store),
+            begin,
+            on_notice=print_notice,
+            on_extended=locked.advance,
+            on_locked=report_locks,
         )
         for name, result in results:
             progress.end()
@@ -154,24 +164,23 @@ def _print_backup_result(bucket: str, result: BackupResult, progress: ProgressLi
         "stored_bytes": result.n_stored_bytes,
         "seconds": round(progress.seconds(), 3),
         "unread": [*dict.fromkeys(result.names[key] for key in result.unread)],
-        "omitted_versions": result.omitted.n_versions,
-        "omitted_locks": result.omitted.versioning == LOCKED,
+        "noncurrent_versions": result.n_versions or 0,
+        "omitted_versions": 0,
+        "omitted_locks": False,
     }
     reread = f"{result.n_reread:,} unchanged but read again as a precaution, " if result.n_reread else ""
     print_result(
         report,
         f"{bucket}: {result.n_keys:,} entries, {format_size(result.n_bytes)}; {result.n_changed:,} changed, "
         f"{reread}{format_size(result.n_read_bytes)} read, {format_size(result.n_stored_bytes)} stored in "
-        f"{progress.seconds():.1f} s.{_describe_omitted(result.omitted)}",
+        f"{progress.seconds():.1f} s.{_describe_history(result.n_versions)}",
     )
 
 
-def _describe_omitted(omitted: OmittedHistory) -> str:
-    if not omitted.versioning:
-        return ""
-    count = "not counted yet" if omitted.n_versions is None else f"{omitted.n_versions:,}"
-    locks = " Retentions and legal holds are not saved." if omitted.versioning == LOCKED else ""
-    return f" The backup omits noncurrent versions and delete markers ({count}).{locks}"
+def _describe_history(n_versions: int | None) -> str:
+    return (
+        "" if n_versions is None else f" It includes {n_versions:,} noncurrent versions and delete markers."
+    )
 
 
 @backup.command(
@@ -185,14 +194,17 @@ def _describe_omitted(omitted: OmittedHistory) -> str:
 @click.argument("what", metavar="[BUCKET[:PREFIX]]", default="")
 @at_option
 @cluster_option
+@repository_at_option
 @key_option
-def list_versions(repository: str, what: str, at: str, cluster: str, key_file: Path | None) -> None:
+def list_versions(
+    repository: str, what: str, at: str, cluster: str, repository_at: str | None, key_file: Path | None
+) -> None:
     """List backup versions, or the objects in a version.
 
     With a colon after BUCKET, the command lists the objects in the newest version, or in the version that
     --at selects.
     """
-    files = unlock_repository(repository, key_file)
+    files = unlock_repository(repository, key_file, repository_at)
     if ":" not in what:
         if at:
             raise InvalidRequest(
@@ -215,7 +227,7 @@ def _list_versions(repository: Repository, volume: str, cluster: str) -> None:
     damaged: dict[str, str] = {}
     matching = [
         entry
-        for entry in group_histories(repository.versions(volume, damaged))
+        for entry in group_histories(without_companions(repository.versions(volume, damaged)))
         if matches_cluster(entry.clusters, cluster)
     ]
     versions = [(entry, history.clusters[0] or EARLY) for history in matching for entry in history.versions]
@@ -255,15 +267,16 @@ def _list_versions(repository: Repository, volume: str, cluster: str) -> None:
 @backup.command("verify", epilog=example("blockstore backup verify /mnt/disk/backups --read-data"))
 @repository_argument
 @click.option("--read-data", is_flag=True, help="Also read all data and verify its checksums.")
+@repository_at_option
 @key_option
-def verify(repository: str, read_data: bool, key_file: Path | None) -> None:
+def verify(repository: str, read_data: bool, repository_at: str | None, key_file: Path | None) -> None:
     """Check a backup repository for missing or damaged files.
 
     Each damaged file is listed with the versions and objects that it affects. No store is needed. If one is
     selected, the result counts as a check of its archives in this repository.
     """
     lower_priority()
-    files = unlock_repository(repository, key_file)
+    files = unlock_repository(repository, key_file, repository_at)
     checked = ProgressLine("checked", 0, 0)
     damaged = verify_files(files, read_data=read_data, on_progress=checked.advance)
     checked.end()
@@ -285,7 +298,11 @@ def verify(repository: str, read_data: bool, key_file: Path | None) -> None:
                 f"{problem.volume}:{escape_name(name)} in {', '.join(problem.versions)}: {problem.reason}",
             )
         progress.end()
-    record_verification(files, damaged, read_data)
+    if repository_at is None:
+        record_verification(files, damaged, read_data)
+    elif damaged:
+        print_notice("Everything that is not listed above can be restored.")
+        click.get_current_context().exit(Corrupt.exit_code)
     if damaged:
         schedule_repair(files, damaged.keys())
         print_notice(
@@ -305,141 +322,18 @@ def verify(repository: str, read_data: bool, key_file: Path | None) -> None:
 
 
 @backup.command(
-    "prune",
-    cls=LocalCommand,
-    epilog=example("blockstore backup prune /mnt/disk/backups --keep 'daily=14 weekly=8 monthly=12'"),
-)
-@repository_argument
-@click.argument("versions", metavar="[VERSION]...", nargs=-1)
-@click.option(
-    "--keep",
-    metavar="RULES",
-    multiple=True,
-    help=(
-        "Delete the versions that these retention rules do not keep, such as 'hourly=24 daily=14 weekly=8 "
-        "monthly=12 yearly=5'."
-    ),
-)
-@click.option(
-    "--time-zone",
-    "zone",
-    cls=RenamedOption,
-    old_name="--zone",
-    default="",
-    help="Time zone for the rules, such as Europe/Berlin. Defaults to the local time zone.",
-)
-@click.option(
-    "--now",
-    is_flag=True,
-    help=(
-        "Delete the data in a single run. Make sure that no backup to this repository is running on any "
-        "machine."
-    ),
-)
-@click.option(
-    "--dry-run", is_flag=True, help="Show which versions would be deleted, and why the others are kept."
-)
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-@key_option
-def prune_versions(
-    repository: str,
-    versions: tuple[str, ...],
-    keep: tuple[str, ...],
-    zone: str,
-    now: bool,
-    dry_run: bool,
-    yes: bool,
-    key_file: Path | None,
-) -> None:
-    """Delete backup versions and free unused space.
-
-    Name the versions to delete, or pass retention rules with --keep. The rules apply to each volume
-    separately and keep the first backup of each hour, day, week, month or year.
-
-    Pruning takes two runs, so that it cannot delete data that a running backup needs. The first run marks
-    data for deletion. A second run, at least 20 hours later, deletes the marked data.
-    """
-    files = unlock_repository(repository, key_file)
-    damaged: dict[str, str] = {}
-    all_versions = [
-        entry for history in group_histories(files.versions("", damaged)) for entry in history.versions
-    ]
-    dropped, held = set(find_versions(files, versions)), files.held()
-    if dropped & held:
-        raise SnapshotHeld(f"Version {min(dropped & held).rpartition('/')[2]}")
-    time_zone = parse_zone(normalize_zone(zone)) if zone else None
-    keep_reasons = (
-        find_retention_reasons(all_versions, parse_rules(map(normalize_rules, keep)), time_zone)
-        if keep
-        else {}
-    )
-    keep_reasons.update({path: [*keep_reasons[path], "held"] for path in held & keep_reasons.keys()})
-    dropped |= {path for path, reasons in keep_reasons.items() if not reasons}
-    marked = files.dropped_versions(*files.latest_mark()[1:]) if dry_run and not now else frozenset[str]()
-    for entry in all_versions:
-        if dry_run:
-            will_be_deleted = entry.path in dropped or entry.path in marked
-            kept_because = (
-                [] if will_be_deleted else list(keep_reasons.get(entry.path, ["not selected for deletion"]))
-            )
-            mark_notice = (
-                "" if entry.path in dropped else " (marked by an earlier prune; use `backup hold` to keep it)"
-            )
-            text = f"keep: {', '.join(kept_because)}" if kept_because else f"delete{mark_notice}"
-            print_result(
-                {"bucket": entry.version.name, "version": entry.name, "kept": kept_because},
-                f"{entry.version.name}  {format_timestamp(entry.version.taken)}  {text}",
-            )
-    if dropped and not dry_run:
-        listed = ", ".join(path.rpartition("/")[2] for path in sorted(dropped)[:5])
-        more = f" and {len(dropped) - 5:,} more" if len(dropped) > 5 else ""
-        confirm(f"Delete {len(dropped):,} backup versions ({listed}{more})", yes)
-    progress = ProgressLine("deleted", 0, 0)
-    result = prune(files, dropped, now=now, dry_run=dry_run, on_progress=progress.advance)
-    progress.end()
-    if dropped and not dry_run:
-        remove_from_sets(files, dropped)
-    _print_prune_result(result, dry_run)
-
-
-def _print_prune_result(result: PruneResult, dry_run: bool) -> None:
-    """Print how many versions and bytes a prune removed, or would remove in a dry run."""
-    report = {
-        "dropped": len(result.dropped),
-        "deleted": len(result.deleted),
-        "marked_bytes": result.marked_bytes,
-        "freed_bytes": result.freed_bytes,
-    }
-    if dry_run:
-        print_result(
-            report,
-            f"Would delete {len(result.dropped):,} versions and free {format_size(result.marked_bytes)}. "
-            "Nothing was changed.",
-        )
-        return
-    later = (
-        f" Run prune again after 20 hours to free {format_size(result.marked_bytes)}."
-        if result.marked_bytes
-        else ""
-    )
-    print_result(
-        report,
-        f"Deleted {len(result.deleted):,} versions and freed {format_size(result.freed_bytes)}.{later}",
-    )
-
-
-@backup.command(
     "export", cls=LocalCommand, epilog=example("blockstore backup export s3://vault/ours --to /mnt/usb")
 )
 @repository_argument
 @click.option("--to", "target", metavar="REPOSITORY", required=True, help="Repository to create or update.")
-def export(repository: str, target: str) -> None:
+@repository_at_option
+def export(repository: str, target: str, repository_at: str | None) -> None:
     """Copy a backup repository to another location.
 
     The command copies only the files that are missing from the destination, so running the command again
     resumes or updates the copy. No passphrase is needed.
     """
-    _copy(repository, target, overrule=True)
+    _copy(repository, target, overrule=True, at=repository_at)
 
 
 @backup.command(
@@ -456,11 +350,11 @@ def import_versions(repository: str, source: str) -> None:
     _copy(source, repository, overrule=False)
 
 
-def _copy(source: str, target: str, *, overrule: bool) -> None:
+def _copy(source: str, target: str, *, overrule: bool, at: str | None = None) -> None:
     """Copy one backup repository into another and print the totals."""
     progress = ProgressLine("copied", 0, 0)
     result = copy_repository(
-        locate_repository(source), locate_repository(target), progress.advance, overrule=overrule
+        locate_repository(source, at), locate_repository(target), progress.advance, overrule=overrule
     )
     progress.end()
     print_result(

@@ -8,8 +8,10 @@ from pathlib import Path
 import click
 
 from blockstore.backup.archive.names import is_archive_name
+from blockstore.backup.object_history.companions import volume_name
 from blockstore.backup.repository import Repository
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound, UnknownFormat
+from blockstore_cli.backup.locks import extend_and_report
 from blockstore_cli.backup.restore import repository_argument
 from blockstore_cli.backup.unlock import key_option, locate_repository, read_new_secret, unlock_repository
 from blockstore_cli.output import confirm, print_result
@@ -38,6 +40,7 @@ def hold(repository: str, versions: tuple[str, ...], key_file: Path | None) -> N
             {"version": _version_name(path), "held": True},
             f"Version {_version_name(path)} is now protected from deletion.",
         )
+    extend_and_report(files)
 
 
 @click.command(
@@ -51,7 +54,7 @@ def release(repository: str, versions: tuple[str, ...], key_file: Path | None) -
     files = unlock_repository(repository, key_file)
     for path in find_versions(files, versions):
         with suppress(Corrupt, UnknownFormat):  # A damaged version must still be deletable.
-            if is_archive_name(files.read_version(path).name):
+            if is_archive_name(volume_name(files.read_version(path))):
                 raise InvalidRequest(
                     f"Version {_version_name(path)} belongs to an archive, which may be the only copy of a "
                     "volume. To delete it, use `blockstore archive forget`."

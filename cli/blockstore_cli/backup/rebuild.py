@@ -21,17 +21,19 @@ from blockstore.backup.repository import Repository
 from blockstore.backup.restore.bucket import ObjectSelection
 from blockstore.backup.restore.target import fetch_volume_views
 from blockstore.backup.volume import BackupVolume
-from blockstore.errors import Corrupt, InvalidRequest
+from blockstore.errors import Corrupt
 from blockstore_cli.backup.archive import attach_and_report
 from blockstore_cli.backup.restore import cluster_option, repository_argument, restore_to_bucket
 from blockstore_cli.backup.restore_device import restore_device
+from blockstore_cli.backup.restore_history import RebuiltHistories
 from blockstore_cli.backup.restore_tree import restore_tree
-from blockstore_cli.backup.unlock import key_option, unlock_repository
+from blockstore_cli.backup.unlock import key_option, repository_at_option, unlock_repository
 from blockstore_cli.cluster.access_key import format_scope
-from blockstore_cli.files.history import format_undo_command
+from blockstore_cli.files.change_output import format_undo_command
+from blockstore_cli.files.version_output import without_locks_option
 from blockstore_cli.output import format_table, print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
-from blockstore_cli.timestamps import ambiguous_time_error, format_timestamp, parse_times
+from blockstore_cli.timestamps import format_timestamp, parse_one_time
 from blockstore_cli.volumes.device_guards import check_claim, fetch_status, force_option
 
 
@@ -76,12 +78,23 @@ def _format_command(name: str, role: str, is_access_key: bool, scope: Sequence[s
 @repository_argument
 @click.option("--at", metavar="WHEN", default="", help="Restore the store as it was at this date and time.")
 @cluster_option
+@repository_at_option
+@without_locks_option
 @click.option(
     "--yes", is_flag=True, help="Do not ask for confirmation, even before overwriting existing data."
 )
 @force_option
 @key_option
-def rebuild(repository: str, at: str, cluster: str, yes: bool, force: bool, key_file: Path | None) -> None:
+def rebuild(
+    repository: str,
+    at: str,
+    cluster: str,
+    repository_at: str | None,
+    without_locks: bool,
+    yes: bool,
+    force: bool,
+    key_file: Path | None,
+) -> None:
     """Restore all volumes of a lost store into a new store.
 
     The target is a new cluster or an empty directory. Each volume is restored from its newest backup version.
@@ -93,22 +106,19 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, force: bool, key_
     preferably an earlier one. Exit code 74 means that such a fallback was needed, or that a volume could not
     be restored completely. The output names the affected volumes.
 
+    Versioned buckets get their versions, delete markers and locks back, which needs the role admin.
+
     If the new store cannot satisfy a volume's storage policy, the volume gets a policy that fits. Credentials
     cannot be restored, so the command lists those that you need to create again. If you back up the new store
     to the same repository, the old and the new backup versions are listed and pruned together.
     """
-    files = unlock_repository(repository, key_file)
-    times = parse_times(at) if at else ()
-    if at and not times:
-        raise InvalidRequest(
-            f"{at!r} is not a valid time. Use a time such as '2026-11-23 18:30' or '2h ago'."
-        )
-    if len(times) > 1:
-        raise ambiguous_time_error(at, times)
-    until = times[-1].timestamp() if times else math.inf
+    files = unlock_repository(repository, key_file, repository_at)
+    until = parse_one_time(at).timestamp() if at else math.inf
     plan = plan_rebuild(files, until, cluster)
     full = plan.full_backup
     _print_plan(plan, repository)
+    histories = RebuiltHistories(files, with_locks=not without_locks, yes=yes)
+    histories.announce(versions[0] for versions in plan.volumes.values())
     with settings().open(create=True) as store:
         existing_credentials = {entry.name for entry in store.credentials()}
         existing_volumes = {view.name for view in (*store.buckets(), *store.file_trees())}
@@ -118,7 +128,7 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, force: bool, key_
                     check_claim(view.name, fetch_status(BackupVolume(bridge_of(store), view)), force)
     rebuilder = VolumeRebuilder(
         settings().open,
-        lambda version, is_retry: _restore_volume(files, version, yes or is_retry, force),
+        lambda version, is_retry: _restore_volume(files, version, histories, yes or is_retry, force),
         print_notice,
         format_timestamp,
     )
@@ -150,6 +160,8 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, force: bool, key_
         )
     if not missing and not outdated:
         lines.append(f"Volumes restored: {len(restored):,}. Snapshots are not part of a backup.")
+    if histories.omitted:
+        lines.append(f"These buckets lack their earlier versions and locks: {', '.join(histories.omitted)}.")
     if plan.archived:
         lines.append(f"These volumes are archived and must be recalled: {', '.join(plan.archived)}.")
     lines += archive_lines
@@ -167,6 +179,7 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, force: bool, key_
             "scheduled": scheduled,
             "incomplete": sorted(missing),
             "outdated": outdated,
+            "without_history": list(histories.omitted),
             "deleted": plan.deleted,
             "archived": plan.archived,
             "other_archives": other_archives,
@@ -178,7 +191,7 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, force: bool, key_
         },
         "\n".join(lines),
     )
-    if missing or outdated or not has_all_archives:
+    if missing or outdated or not has_all_archives or any(histories.omitted.values()):
         click.get_current_context().exit(Corrupt.exit_code)
     if restored_settings.failed:
         click.get_current_context().exit(restored_settings.exit_code)
@@ -252,11 +265,16 @@ def _print_plan(plan: RebuildPlan, repository: str) -> None:
         )
 
 
-def _restore_volume(files: Repository, selected: VersionFile, yes: bool, force: bool) -> bool:
+def _restore_volume(
+    files: Repository, selected: VersionFile, histories: RebuiltHistories, yes: bool, force: bool
+) -> bool:
     """Restore a backup version of any kind into the volume of the same name. Return True if it is intact."""
     name = selected.version.name
+    histories.announce([selected])
     try:
         if selected.version.kind == "bucket":
+            if histories.try_restore(selected):
+                return True
             selection = ObjectSelection(files, selected.version, "")
             restore_to_bucket(selection, selected, name, f"{name}:", False, yes)
         elif selected.version.kind == "tree":

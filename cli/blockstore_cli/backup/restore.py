@@ -11,6 +11,7 @@ from pathlib import Path
 import click
 
 from blockstore.backup.histories import VersionFile, select_version
+from blockstore.backup.object_history.restore import HistoryRestore
 from blockstore.backup.rebuild.sets import list_damaged_newer_versions
 from blockstore.backup.repository import Repository
 from blockstore.backup.restore.bucket import ObjectSelection, stream_object
@@ -22,7 +23,7 @@ from blockstore.backup.restore.settings import (
     restore_rules,
     restore_versioning,
 )
-from blockstore.backup.restore.target import create_volume, fetch_volume
+from blockstore.backup.restore.target import create_volume, fetch_volume, prepare_bucket
 from blockstore.backup.restore.writer import apply_restore
 from blockstore.errors import Corrupt, InvalidRequest, NotFound
 from blockstore.formatting import escape_name, format_size
@@ -38,10 +39,12 @@ from blockstore_cli.address import (
 )
 from blockstore_cli.backup.replaced_files import confirm_replacing, report_replacing
 from blockstore_cli.backup.restore_device import restore_device
+from blockstore_cli.backup.restore_history import describe_binding, open_history, restore_history
 from blockstore_cli.backup.restore_tree import restore_tree
-from blockstore_cli.backup.unlock import key_option, unlock_repository
-from blockstore_cli.files.history import format_undo_command
+from blockstore_cli.backup.unlock import key_option, repository_at_option, unlock_repository
+from blockstore_cli.files.change_output import format_undo_command
 from blockstore_cli.files.protected_files import protect_own_files
+from blockstore_cli.files.version_output import without_locks_option
 from blockstore_cli.output import ProgressLine, confirm, print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
 from blockstore_cli.timestamps import check_unambiguous, format_timestamp, parse_times
@@ -83,6 +86,11 @@ cluster_option = click.option(
 @click.argument("target", metavar="TARGET")
 @at_option
 @cluster_option
+@repository_at_option
+@click.option(
+    "--history", is_flag=True, help="Restore a whole bucket with its versions and locks into a new one."
+)
+@without_locks_option
 @click.option("--dry-run", is_flag=True, help="Show what would be restored without changing anything.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @force_option
@@ -93,6 +101,9 @@ def restore(
     target: str,
     at: str,
     cluster: str,
+    repository_at: str | None,
+    history: bool,
+    without_locks: bool,
     dry_run: bool,
     yes: bool,
     force: bool,
@@ -113,6 +124,8 @@ def restore(
     Restoring a whole volume into a new one also restores its quota and its expiry rules, which stay disabled
     until you confirm them. An existing volume keeps its own.
 
+    --history needs the role admin. The new bucket is unavailable until the restore has finished.
+
     To restore a file tree locally, choose a path that does not exist yet. An existing path is accepted only
     to resume an interrupted restore.
     """
@@ -122,21 +135,63 @@ def restore(
             f"{source!r} needs a colon. Use '{source}:' to restore the whole volume, or append an object "
             "name."
         )
+    if without_locks and not history:
+        raise click.UsageError("--without-locks needs --history.")
+    if history and (
+        address.name or target == "-" or not is_object_address(target) or parse_writable_address(target).name
+    ):
+        raise click.UsageError("--history restores a whole bucket into a new one. Use BUCKET: NEW-BUCKET:.")
     at = choose_selector(address, at)
     if target != "-" and not is_object_address(target):
         key = {str(key_file): "the key file that is in use"} if key_file else {}
         protect_own_files({repository: "the backup repository that is being read", **key})
         check_target(target)
-    files = unlock_repository(repository, key_file)
+    files = unlock_repository(repository, key_file, repository_at)
     selected = choose_version(files, address.bucket, at, cluster)
     skipped = _find_damaged_newer_versions(files, selected, at)
-    _restore_version(files, selected, address, target, dry_run, yes, force)
+    saved = open_history(files, selected, with_locks=not without_locks) if history else None
+    if saved is not None:
+        _restore_with_history(saved, selected, parse_writable_address(target).bucket, dry_run, yes)
+    else:
+        if history:
+            _check_empty_bucket(selected, parse_writable_address(target).bucket)
+        _restore_version(files, selected, address, target, dry_run, yes, force)
     if skipped:
         print_notice(
             f"Used version {selected.name} because these version files are damaged and may be newer: "
             f"{', '.join(skipped)}."
         )
+    if skipped or (history and saved is None and selected.version.versioning):
         click.get_current_context().exit(Corrupt.exit_code)
+
+
+def _restore_with_history(
+    history: HistoryRestore, selected: VersionFile, bucket: str, dry_run: bool, yes: bool
+) -> None:
+    if history.binds_until:
+        print_notice(describe_binding(history, bucket))
+    if dry_run:
+        _check_empty_bucket(selected, bucket)
+        n_versions = history.companion.n_keys
+        print_result(
+            {"creates": bucket, "versions": n_versions},
+            f"Would restore {n_versions:,} versions and delete markers into {bucket}. Nothing was changed.",
+        )
+        return
+    confirm("Restore these locks", yes or not history.binds_until)
+    restore_history(history, selected, bucket)
+
+
+def _check_empty_bucket(selected: VersionFile, bucket: str) -> None:
+    """Keep --history from overwriting objects when the backup turns out to have no history."""
+    if selected.version.kind != "bucket":
+        raise InvalidRequest(
+            f"{selected.version.name} is not a bucket, so it has no versions. Omit --history."
+        )
+    with settings().open() as store:
+        volume = fetch_volume(store, bucket, selected.version)
+        if volume is not None and next(volume.head(b"", b""), None) is not None:
+            raise InvalidRequest(f"--history needs a new bucket, but {bucket} has objects.")
 
 
 def choose_selector(address: ObjectAddress, at: str) -> str:
@@ -295,6 +350,7 @@ def restore_to_bucket(
             if is_whole:
                 restore_versioning(volume, selected, print_notice)
                 restore_rules(volume, selected, print_notice)
+        prepare_bucket(volume, selected.version, is_new=is_new)
         plan = selection.plan_restore(volume, prefix, is_same_bucket=bucket == source_bucket)
         compared = ProgressLine("compared", 0, 0)
         planned = plan.count(compared.advance)

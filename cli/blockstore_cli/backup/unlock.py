@@ -15,10 +15,18 @@ from types import FrameType
 import click
 
 from blockstore.backup.key_slots import read_secret
-from blockstore.backup.locations import RepositoryLocation, parse_repository_location, read_key_file
+from blockstore.backup.locations import (
+    RepositoryLocation,
+    fetch_key_change,
+    is_rewound,
+    parse_repository_location,
+    read_key_file,
+    rewind_location,
+)
 from blockstore.backup.repository import Repository, open_repository
-from blockstore.errors import InvalidRequest
+from blockstore.errors import Corrupt, InvalidRequest, NotFound, PermissionDenied, UnknownFormat
 from blockstore_cli.output import print_notice
+from blockstore_cli.timestamps import format_timestamp, parse_one_time
 
 PASSPHRASE_VARIABLE = "BLOCKSTORE_BACKUP_PASSPHRASE"
 SECRET_HINT = f"Pass --key-file FILE or set ${PASSPHRASE_VARIABLE}"
@@ -34,12 +42,18 @@ key_option = click.option(
     ),
 )
 
+repository_at_option = click.option(
+    "--repository-at",
+    metavar="TIME",
+    help="Read a repository in a versioned S3 bucket as it was at this time, such as before an attack.",
+)
 
-def locate_repository(repository: str) -> RepositoryLocation:
+
+def locate_repository(repository: str, at: str | None = None) -> RepositoryLocation:
     """Return the repository's storage location, set up to report long waits and to stop on Ctrl-C."""
     location = parse_repository_location(repository, print_notice)
     cancel_on_interrupt(location.stop_retrying)
-    return location
+    return location if at is None else rewind_location(location, parse_one_time(at).timestamp())
 
 
 def cancel_on_interrupt(cancel: Callable[[], None]) -> None:
@@ -60,11 +74,24 @@ def cancel_on_interrupt(cancel: Callable[[], None]) -> None:
     click.get_current_context().call_on_close(lambda: signal.signal(signal.SIGINT, previous_handler))
 
 
-def unlock_repository(repository: str, key_file: Path | None) -> Repository:
-    """Open the repository, prompting for the passphrase if no secret is configured."""
-    return open_repository(
-        locate_repository(repository), _read_configured_secret(key_file) or _prompt_passphrase("Passphrase")
-    )
+def unlock_repository(repository: str, key_file: Path | None, at: str | None = None) -> Repository:
+    """Open the repository as of the time `at`, prompting for the passphrase if no secret is configured."""
+    location = locate_repository(repository, at)
+    return _open(location, _read_configured_secret(key_file) or _prompt_passphrase("Passphrase"))
+
+
+def _open(location: RepositoryLocation, secret: str) -> Repository:
+    try:
+        return open_repository(location, secret)
+    except (NotFound, PermissionDenied, Corrupt, UnknownFormat) as error:
+        if is_rewound(location):
+            error.next_step = "Check the location and the key, and choose another time for --repository-at."
+        elif (changed := fetch_key_change(location)) is not None:
+            error.next_step = (
+                f"Its recovery key was overwritten or deleted at {format_timestamp(changed)}. If that was an "
+                "attack or a mistake, pass an earlier time to `blockstore backup list --repository-at`."
+            )
+        raise
 
 
 @contextmanager
@@ -78,7 +105,7 @@ def unlock_in_background(repository: str, key_file: Path | None) -> Iterator[Cal
         _read_configured_secret(key_file) or _prompt_passphrase("Passphrase"),
     )
     with ThreadPoolExecutor(1, "repository") as thread:
-        yield thread.submit(open_repository, location, secret).result
+        yield thread.submit(_open, location, secret).result
 
 
 def read_new_secret(key_file: Path | None, *, another: bool = False) -> str:

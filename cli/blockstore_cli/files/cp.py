@@ -21,9 +21,9 @@ from blockstore_cli.address import (
     resolve_destination,
 )
 from blockstore_cli.files import skipped, transfers
+from blockstore_cli.files.change_output import object_to_json
 from blockstore_cli.files.copy_messages import CHANGE_SYMBOLS, format_deletion_prompt, uncopyable_files_error
 from blockstore_cli.files.filter_options import FilteringCommand, filter_options, parse_filter_options
-from blockstore_cli.files.history import object_to_json
 from blockstore_cli.files.objects import exact_option, get, put
 from blockstore_cli.files.protected_files import protect_own_files
 from blockstore_cli.files.sources import build_direction, build_multi_source_direction

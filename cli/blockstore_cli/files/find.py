@@ -16,7 +16,7 @@ from blockstore.errors import InvalidRequest, NotFound
 from blockstore.formatting import escape_name
 from blockstore.sync.bucket_prefix import as_folder
 from blockstore_cli.address import parse_object_address
-from blockstore_cli.files.history import object_to_json
+from blockstore_cli.files.change_output import object_to_json
 from blockstore_cli.files.objects import open_reader
 from blockstore_cli.output import print_result
 from blockstore_cli.settings import example, settings

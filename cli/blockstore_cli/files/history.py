@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import shlex
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import click
@@ -20,6 +19,15 @@ from blockstore_cli.address import (
     parse_object_address,
     parse_writable_address,
 )
+from blockstore_cli.files.change_output import (
+    describe_restore_preview,
+    format_undo_command,
+    make_change_printer,
+    make_progress_callback,
+    object_to_json,
+    report_restore,
+    restore_to_json,
+)
 from blockstore_cli.files.folder_history import FolderVersion, MissingData, fetch_folder_history
 from blockstore_cli.files.version_output import (
     format_locks,
@@ -27,7 +35,7 @@ from blockstore_cli.files.version_output import (
     version_option,
 )
 from blockstore_cli.output import ProgressLine, confirm, format_table, print_notice, print_result
-from blockstore_cli.settings import CliSettings, example, settings
+from blockstore_cli.settings import example, settings
 from blockstore_cli.timestamps import format_timestamp, parse_snapshot_or_time
 from blockstore_cli.trees.dispatch import ObjectCommand
 
@@ -145,6 +153,7 @@ missing_option = click.option(
         "blockstore restore docs:2026/report.pdf --at monday",
         "blockstore restore -r docs:2026/ --at '2026-11-23 18:30' --to found/",
         "blockstore restore -r --missing docs:2026/ --at monday",
+        "blockstore restore -r docs:2026/ --at 'yesterday 14:00' --from-versions",
         "blockstore restore docs:2026/report.pdf --version 000000000000002a",
         "blockstore restore -r --deleted docs:2026/ --since yesterday",
     ),
@@ -165,6 +174,11 @@ missing_option = click.option(
     metavar="NAME",
     help="Restore to this name instead. With -r or a trailing slash, NAME is a folder.",
 )
+@click.option(
+    "--from-versions",
+    is_flag=True,
+    help="Restore the versions that were current at the time of --at, instead of a snapshot.",
+)
 @missing_option
 @version_option
 @click.option("--deleted", is_flag=True, help="Bring deleted objects back from their newest versions.")
@@ -178,6 +192,7 @@ def restore(
     at: str | None,
     recursive: bool,
     to: str | None,
+    from_versions: bool,
     missing: bool,
     version: str | None,
     deleted: bool,
@@ -194,7 +209,8 @@ def restore(
     that it did not restore.
 
     In a versioned bucket, --version makes a copy of that version current. --deleted does so for every deleted
-    object that matches, and never overwrites an object.
+    object that matches, and never overwrites an object. --from-versions restores the state of any time. It
+    exits with 74 if deleted or expired versions leave part of that state unknown.
     """
     if (at is not None) + (version is not None) + deleted != 1:
         raise click.UsageError("Pass exactly one of --at, --version and --deleted.")
@@ -204,11 +220,15 @@ def restore(
         raise click.UsageError("--deleted cannot be combined with --to.")
     if since is not None and not deleted:
         raise click.UsageError("--since needs --deleted.")
+    if from_versions and at is None:
+        raise click.UsageError("--from-versions needs a time in --at.")
     address = parse_writable_address(target, name_needed=not recursive)
     if to is not None:
         to = as_folder(to) if recursive else to + object_basename(address.name) * to.endswith("/")
     if at is not None:
-        _restore_from_snapshot(
+        from blockstore_cli.files.rewinding import restore_from_versions
+
+        (restore_from_versions if from_versions else _restore_from_snapshot)(
             address, at, to, recursive=recursive, missing=missing, dry_run=dry_run, yes=yes
         )
         return
@@ -235,7 +255,8 @@ def _restore_from_snapshot(
     with settings().open() as store:
         bucket = store.bucket(address.bucket)
         restore_point = parse_snapshot_or_time(bucket, at)
-        _suggest_versions(bucket, restore_point)
+        options = ["-r"] * recursive + ["--missing"] * missing + ([] if to is None else ["--to", to])
+        _suggest_versions(bucket, restore_point, ["restore", *options, str(address), "--at", at])
         if (
             recursive
             and address.name
@@ -274,14 +295,21 @@ def _restore_from_snapshot(
     report_restore(result, ["restore", *options, str(undo), "--at", result.safety])
 
 
-def _suggest_versions(bucket: blockstore.Bucket, at: SnapshotSelector) -> None:
-    """Raise NotFound if no snapshot matches, and point out that a versioned bucket needs none."""
-    try:
+def _suggest_versions(bucket: blockstore.Bucket, at: SnapshotSelector, words: Sequence[str]) -> None:
+    """Raise NotFound if no snapshot matches, and point out that a versioned bucket needs none for a time."""
+    if isinstance(at, str) or bucket.versioning().state == "off":
         bucket.at(at)
+        return
+    command = escape_name(format_undo_command([*words, "--from-versions"]))
+    advice = f"The bucket's versions give a more exact state. To restore that, run:\n  {command}"
+    try:
+        snapshot = bucket.at(at)
     except NotFound as error:
-        if bucket.versioning().state != "off":
-            error.next_step = "The bucket keeps versions. Pass --version or --deleted instead of --at."
+        error.next_step = f"The bucket keeps versions, so it needs no snapshot. Run:\n  {command}"
         raise
+    print_notice(
+        f"This time selects snapshot @{snapshot.name} of {format_timestamp(snapshot.created)}. {advice}"
+    )
 
 
 def _restore_missing(
@@ -338,103 +366,6 @@ def _is_single_object(
     if any(state.exists(address.name) for state in states):
         return True
     raise NotFound(f"object or folder {str(address)!r} at that time", "object", address.name)
-
-
-def make_change_printer(config: CliSettings) -> Callable[[Sequence[blockstore.Change]], None]:
-    """Return a callback that prints changes.
-
-    The settings are passed explicitly because an embedded store runs the callback in its own thread, which
-    has no click context.
-    """
-
-    def print_changes(changes: Sequence[blockstore.Change]) -> None:
-        for change in changes:
-            print_result(change_to_json(change), format_change(change), config)
-
-    return print_changes
-
-
-def make_progress_callback(progress: ProgressLine) -> Callable[[Sequence[blockstore.Change]], None]:
-    """Return a callback that advances the progress line by the number of changes it receives."""
-    return lambda changes: progress.advance(len(changes), 0)
-
-
-def describe_restore_preview(preview: blockstore.Restored) -> str:
-    """Return a sentence that describes what a restore would change."""
-    if not preview.added + preview.changed + preview.removed:
-        return f"There are no differences from snapshot @{preview.snapshot}."
-    return (
-        f"Restoring from @{preview.snapshot} would add {preview.added:,}, change {preview.changed:,} and "
-        f"remove {preview.removed:,} object{'s' * (preview.removed != 1)}."
-    )
-
-
-def report_restore(result: blockstore.Restored, undo: Sequence[str], counts: str = "") -> None:
-    """Print the result of a restore and the command that undoes it."""
-    if not result.safety:  # Another client restored the same state while the prompt was open.
-        print_result(restore_to_json(result), f"{describe_restore_preview(result)} Nothing was changed.")
-        return
-    command = format_undo_command(undo)
-    counts = counts or f"{result.added:,} added, {result.changed:,} changed, {result.removed:,} removed"
-    print_result(
-        {**restore_to_json(result), "undo": command},
-        f"Restored from @{result.snapshot}: {counts}.\nThe previous state is saved as snapshot "
-        f"@{result.safety}. To undo, run:\n  {escape_name(command)}",
-    )
-
-
-def format_undo_command(undo: Sequence[str]) -> str:
-    """Return the shell command that runs the arguments `undo` against the current store."""
-    config = settings()
-    options = ["--store", config.store] if config.store else []
-    options += ["--credentials", config.credentials] if config.credentials else []
-    return shlex.join(["blockstore", *undo, *options])
-
-
-def restore_to_json(result: blockstore.Restored) -> dict[str, Any]:
-    return {
-        "snapshot": result.snapshot,
-        "added": result.added,
-        "changed": result.changed,
-        "removed": result.removed,
-        "safety": result.safety,
-    }
-
-
-def object_to_json(info: blockstore.ObjectInfo) -> dict[str, Any]:
-    """Return the JSON representation of an object."""
-    return {
-        "name": info.name,
-        "size": info.size,
-        "etag": info.etag,
-        "modified": info.modified,
-        "metadata": info.metadata,
-    }
-
-
-def change_to_json(change: blockstore.Change) -> dict[str, Any]:
-    old, new = change.old, change.new
-    return {
-        "change": change.kind,
-        "name": change.name,
-        "old": object_to_json(old) if old else None,
-        "new": object_to_json(new) if new else None,
-    }
-
-
-def format_change(change: blockstore.Change) -> str:
-    """Format a change as `+`, `~` or `-`, followed by the object's name and size."""
-    old, new = change.old, change.new
-    if old is None or new is None:
-        info = old or new
-        mark = "+" if old is None else "-"
-        return f"{mark} {escape_name(change.name)}  {format_size(info.size) if info else ''}"
-    sizes = (
-        format_size(new.size)
-        if old.size == new.size
-        else f"{format_size(old.size)} → {format_size(new.size)}"
-    )
-    return f"~ {escape_name(change.name)}  {sizes}"
 
 
 def _format_log(states: Sequence[blockstore.ObjectVersion]) -> str:

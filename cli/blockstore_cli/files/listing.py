@@ -13,7 +13,7 @@ from blockstore.errors import kind_words
 from blockstore.formatting import escape_name, format_size
 from blockstore.sync.bucket_prefix import as_folder
 from blockstore_cli.address import parse_object_address
-from blockstore_cli.files.history import object_to_json
+from blockstore_cli.files.change_output import object_to_json
 from blockstore_cli.files.objects import open_reader
 from blockstore_cli.files.version_output import (
     format_locks,

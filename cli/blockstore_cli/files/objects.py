@@ -24,8 +24,8 @@ from blockstore_cli.address import (
     parse_writable_address,
     resolve_destination,
 )
+from blockstore_cli.files.change_output import object_to_json
 from blockstore_cli.files.copy_messages import check_regular_file
-from blockstore_cli.files.history import object_to_json
 from blockstore_cli.files.output_streams import open_output_stream
 from blockstore_cli.files.protected_files import protect_own_files
 from blockstore_cli.files.version_output import (

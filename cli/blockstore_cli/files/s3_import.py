@@ -6,13 +6,15 @@ from datetime import UTC, datetime
 
 import click
 
+from blockstore.api.internal import bridge_of
 from blockstore.errors import Corrupt, InvalidRequest
 from blockstore.formatting import escape_name
 from blockstore.gateway.objects.permissions import SNAPSHOT_FOLDER
-from blockstore.objects.s3_import import import_objects
+from blockstore.objects.s3_import import fetch_omitted_history, import_objects, open_source
 from blockstore.sync.bucket_prefix import as_folder
-from blockstore_cli.address import parse_writable_address
-from blockstore_cli.output import ProgressLine, print_notice, print_result
+from blockstore_cli.address import ObjectAddress, parse_writable_address
+from blockstore_cli.files.version_output import without_locks_option
+from blockstore_cli.output import ProgressLine, confirm, print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
 
 
@@ -22,7 +24,23 @@ from blockstore_cli.settings import StoreCommand, example, settings
 @click.argument("source", metavar="s3://BUCKET/PREFIX")
 @click.argument("target", metavar="BUCKET:[PREFIX]")
 @click.option("--keep-newer", is_flag=True, help="Skip and report objects that are newer in the target.")
-def import_from_s3(source: str, target: str, keep_newer: bool) -> None:
+@click.option(
+    "--versions", is_flag=True, help="Import all versions with their times and locks into a new bucket."
+)
+@without_locks_option
+@click.option(
+    "--allow-incomplete", is_flag=True, help="With --versions, finish even if some versions are unreadable."
+)
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+def import_from_s3(
+    source: str,
+    target: str,
+    keep_newer: bool,
+    versions: bool,
+    without_locks: bool,
+    allow_incomplete: bool,
+    yes: bool,
+) -> None:
     """Import objects from an S3 bucket.
 
     Objects keep their content headers, user metadata and ETag. Objects that have not changed since an earlier
@@ -30,13 +48,23 @@ def import_from_s3(source: str, target: str, keep_newer: bool) -> None:
     skipped too. The endpoint and access key come from the standard AWS_* environment variables.
 
     Before the import replaces an object that no import wrote, it takes a snapshot. Tags are not imported.
+
+    --versions needs the role admin. The versions get new IDs, and the bucket is unavailable until the import
+    has finished.
     """
+    if versions and keep_newer:
+        raise click.UsageError("--versions cannot be combined with --keep-newer.")
+    if not versions and (without_locks or allow_incomplete):
+        raise click.UsageError("--without-locks and --allow-incomplete need --versions.")
     if not source.startswith("s3://"):
         raise InvalidRequest(
             f"{source!r} is not an S3 URL. Use the form s3://BUCKET/PREFIX. To copy a local directory, "
             "use `blockstore cp -r`."
         )
     address = parse_writable_address(target)
+    if versions:
+        _import_history(source, address, with_locks=not without_locks, allows_gaps=allow_incomplete, yes=yes)
+        return
     progress = ProgressLine("copied", 0, 0)
     snapshot: str | None = None
     replaced: set[str] = set()
@@ -72,6 +100,7 @@ def import_from_s3(source: str, target: str, keep_newer: bool) -> None:
     progress.end()
     for name, reason in sorted(result.left_out.items()):
         print_notice(f"skipped: {escape_name(name)}: {escape_name(reason)}")
+    n_versions, has_lock = fetch_omitted_history(open_source(source, print_notice))
     print_result(
         {
             "objects": result.copied,
@@ -79,8 +108,60 @@ def import_from_s3(source: str, target: str, keep_newer: bool) -> None:
             "equal": result.equal,
             "left_out": len(result.left_out),
             "snapshot": snapshot,
+            "omitted_versions": n_versions,
+            "omitted_locks": has_lock,
         },
-        f"Copied {result.copied:,} objects; {result.equal:,} unchanged; {len(result.left_out):,} skipped.",
+        f"Copied {result.copied:,} objects; {result.equal:,} unchanged; {len(result.left_out):,} skipped."
+        + _describe_omitted(n_versions, has_lock),
     )
     if result.left_out:
+        click.get_current_context().exit(Corrupt.exit_code)
+
+
+def _describe_omitted(n_versions: int | None, has_lock: bool | None) -> str:
+    parts = []
+    if n_versions != 0:
+        count = "the source does not say how many" if n_versions is None else f"{n_versions:,}"
+        parts.append(f"noncurrent versions and delete markers ({count})")
+    if has_lock is not False:
+        parts.append("retentions and legal holds" if has_lock else "any retentions and legal holds")
+    return (
+        f"\nNot imported: {'; '.join(parts)}. To keep them, import into a new bucket with --versions."
+        if parts
+        else ""
+    )
+
+
+def _import_history(
+    source: str, address: ObjectAddress, *, with_locks: bool, allows_gaps: bool, yes: bool
+) -> None:
+    from blockstore.backup.object_history.s3_import import HistoryImport
+    from blockstore.backup.volume import BackupVolume
+
+    name = address.bucket
+    with settings().open() as store:
+        job = HistoryImport(open_source(source, print_notice), as_folder(address.name), with_locks=with_locks)
+        if job.setting.is_locked:
+            confirm(
+                f"The source has Object Lock. Its retentions, legal holds and default will bind {name}, "
+                "unless you pass --without-locks. Continue",
+                yes,
+            )
+        if all(view.name != name for view in store.buckets()):
+            store.create_bucket(name)
+        volume = BackupVolume(bridge_of(store), {view.name: view for view in store.buckets()}[name])
+        progress = ProgressLine("copied", job.n_versions, job.n_bytes)
+        is_finished = job.run(volume, progress.advance, allows_gaps=allows_gaps)
+        progress.end()
+    for subject, reason in sorted(job.skipped.items()):
+        print_notice(f"skipped: {escape_name(subject)}: {escape_name(reason)}")
+    text = f"Copied {progress.items:,} versions and delete markers; {len(job.skipped):,} skipped."
+    if not is_finished:
+        text += (
+            f"\nBucket {name} stays unavailable, because no version can be added later. Run the "
+            "command again, with --allow-incomplete to finish without the skipped versions."
+        )
+    report = {"versions": progress.items, "bytes": progress.bytes, "left_out": len(job.skipped)}
+    print_result({**report, "locked": job.setting.is_locked, "finished": is_finished}, text)
+    if job.skipped:
         click.get_current_context().exit(Corrupt.exit_code)

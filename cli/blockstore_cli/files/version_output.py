@@ -12,6 +12,9 @@ from blockstore.errors import InvalidRequest
 from blockstore_cli.address import ObjectAddress
 from blockstore_cli.timestamps import format_timestamp
 
+without_locks_option = click.option(
+    "--without-locks", is_flag=True, help="Omit Object Lock, retentions and legal holds from the history."
+)
 version_option = click.option(
     "--version", metavar="ID", help="Select this version of the object. `blockstore log` lists the IDs."
 )

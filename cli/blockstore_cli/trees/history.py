@@ -15,9 +15,9 @@ import click
 import blockstore
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound
 from blockstore.formatting import escape_name
+from blockstore_cli.files.change_output import format_undo_command
 from blockstore_cli.files.history import (
     format_seen_in,
-    format_undo_command,
     missing_option,
     print_log,
     report_missing_restore,

@@ -15,7 +15,11 @@ from blockstore.client.bucket_settings import fetch_bucket_settings
 from blockstore.devices.guards import UNSERVED_ERRORS
 from blockstore.errors import AlreadyExists, Corrupt, InvalidRequest, kind_words
 from blockstore.formatting import format_size
-from blockstore_cli.files.history import describe_restore_preview, make_progress_callback, report_restore
+from blockstore_cli.files.change_output import (
+    describe_restore_preview,
+    make_progress_callback,
+    report_restore,
+)
 from blockstore_cli.output import (
     ProgressLine,
     confirm,

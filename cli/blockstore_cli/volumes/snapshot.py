@@ -8,7 +8,7 @@ import click
 
 from blockstore.errors import InvalidRequest
 from blockstore_cli.address import parse_object_address
-from blockstore_cli.files.history import change_to_json, format_change
+from blockstore_cli.files.change_output import change_to_json, format_change
 from blockstore_cli.output import print_result
 from blockstore_cli.settings import CommandGroup, example, settings
 from blockstore_cli.trees.paths import TreeCommand

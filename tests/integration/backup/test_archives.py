@@ -131,7 +131,7 @@ def test_key_that_the_backup_missed_stops_the_archive(
     harness: BackupHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fill(harness.store, "bucket", "cold")
-    monkeypatch.setattr(creating._RenamedVolume, "entries", lambda *_: iter(()))
+    monkeypatch.setattr(creating.RenamedVolume, "entries", lambda *_: iter(()))
     with pytest.raises(errors.Corrupt):
         archive(harness)
     assert harness.store.bucket("cold").exists("d")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -132,6 +134,29 @@ def test_a_locked_bucket_gets_checksums(proxy: S3Proxy) -> None:
     assert files.create("x", [b"1"])
     assert not files.create("x", [b"2"])
     assert files.read("x") == b"1"
+
+
+def test_parallel_first_uploads_all_retry_with_checksums(proxy: S3Proxy) -> None:
+    refused = threading.Barrier(3, timeout=60)
+
+    def deny_probe(request: ProxyRequest) -> ProxyResponse | None:
+        if is_put(request, "/clock"):
+            return error_response(403, "AccessDenied", "Access Denied")
+        if (refusal := demands_checksum(request)) is not None:
+            refused.wait()
+        return refusal
+
+    proxy.rule = deny_probe
+    files = proxy.location("parallel")
+    with ThreadPoolExecutor(3) as pool:
+        assert all(pool.map(lambda name: files.create(name, [b"1"]), "xyz"))
+
+
+def test_file_in_an_archive_class_gets_advice_to_restore_it(proxy: S3Proxy) -> None:
+    proxy.rule = lambda request: error_response(403, "InvalidObjectState", "The operation is not valid")
+    with pytest.raises(PermissionDenied) as caught:
+        proxy.location("glacier").read("x")
+    assert "restore-object" in caught.value.next_step
 
 
 def test_bucket_locked_later_gets_checksums(proxy: S3Proxy) -> None:

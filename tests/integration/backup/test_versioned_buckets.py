@@ -35,7 +35,7 @@ def history(bucket: blockstore.Bucket) -> list[tuple[str, int | None]]:
     return [(each.name, None if each.info is None else each.info.size) for each in bucket.versions()]
 
 
-def test_backups_hold_current_objects_and_report_the_rest(site: BackupSite) -> None:
+def test_plain_restore_writes_only_current_objects(site: BackupSite) -> None:
     path = site.directory / "old"
     with blockstore.open(path) as store:
         bucket = store.create_bucket("docs")
@@ -49,13 +49,11 @@ def test_backups_hold_current_objects_and_report_the_rest(site: BackupSite) -> N
         bucket.delete("gone")
         for _ in range(2):  # The second run finds no change.
             report = json.loads(site.command("backup", "run", site.path, "--store", path, "--json").out)
-            assert (report["objects"], report["omitted_versions"], report["omitted_locks"]) == (1, 3, True)
-        assert "(3)" in site.command("backup", "run", site.path, "--store", path).out
+            assert (report["objects"], report["omitted_versions"], report["omitted_locks"]) == (1, 0, False)
+            assert report["noncurrent_versions"] == 3
         assert "bucket lock copy" in restore_into(site, "docs:", "copy:")
-        site.rebuild()
-        with blockstore.open(site.directory / "new") as rebuilt:
-            for copy in (store.bucket("copy"), rebuilt.bucket("docs")):
-                assert (copy.versioning(), history(copy)) == (blockstore.Versioning("enabled"), [("x", 2)])
+        copy = store.bucket("copy")
+        assert (copy.versioning(), history(copy)) == (blockstore.Versioning("enabled"), [("x", 2)])
         bucket.put("x", b"333")
         bucket.put("y", b"1")
         restore_into(site, "docs:", "docs:")

@@ -28,7 +28,8 @@ from tests.unit.daemon.test_roles import ALLOWED_ROLES, OPS, RPC_MESSAGES, Call,
 DAY, YEAR = 86_400, 365 * 86_400
 SESSIONS = count(1)
 NAME_NO_VERSION = """
-    CreateVolume SetBucketSetting RecordArchiveCheck SetSchedule NoteBackup ChangeExpiry RecordExpiryRun Grant
+    CreateVolume SetBucketSetting RecordArchiveCheck SetSchedule NoteBackup NoteBackupLocks
+    ChangeExpiry RecordExpiryRun Grant
     HoldChanges SkipSequences SnapshotHold SnapshotDelete SnapshotCreate SnapshotClone AppendFragment
     FlattenVolume ChangeArchive
 """

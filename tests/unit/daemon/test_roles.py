@@ -41,7 +41,7 @@ EDITORS_AND_NODES = """
     RetireNames JoinKeys SkipSequences ChangeSetting ChangeVersions
 """
 WRITERS = "ChangeArchive RecordArchiveCheck DeleteVolume ChangePolicy SetSchedule"
-WRITERS_AND_NODES = "SnapshotDelete SnapshotHold NoteBackup ChangeExpiry RecordExpiryRun"
+WRITERS_AND_NODES = "SnapshotDelete SnapshotHold NoteBackup NoteBackupLocks ChangeExpiry RecordExpiryRun"
 """`SnapshotHold` is sent as a release here. The `edit` role may place a hold."""
 ADMINS = """
     SetArchiveAccess ChangeDiskClass ChangePeer ChangeMirror SetSiteRule ListKeyScopes

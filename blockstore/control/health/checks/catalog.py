@@ -117,6 +117,7 @@ def run_checks(
     missed = (slots for node in sorted(observed.live) for slots in report_of(observed, node).missed)
     yield from limit_findings(schedules.check_snapshot_schedules(views, missed))
     yield from schedules.check_backups(views, observed.wall)
+    yield from schedules.check_backup_locks(views, observed.wall)
     yield from expiry.check_expiry(views, observed.cluster_time(views))
     yield from archives.check_archive_health(views, observed.wall)
     yield from mirrors.check_mirrors(views, observed.wall)

@@ -17,8 +17,11 @@ from blockstore.schedules.slots import parse_schedule
 SNAPSHOT_MISSED = HealthCode("snapshot-missed", "volume", Concern.BACKUPS)
 BACKUP_FAILED = HealthCode("backup-failed", "", Concern.BACKUPS, headline="A backup has failed.")
 BACKUP_LATE = HealthCode("backup-late", "volume", Concern.BACKUPS)
+BACKUP_UNLOCKED = HealthCode("backup-unlocked", "", Concern.BACKUPS)
 
 NAMED_MAX = 3
+LOCK_PROBLEM_SECONDS = 35 * 86_400
+"""A repository that gets no backup for longer than a month counts as abandoned."""
 
 
 def check_snapshot_schedules(
@@ -82,6 +85,21 @@ def check_backups(views: Views, now: float) -> Iterable[Finding]:
             since = previous_slot if since is None else max(since, previous_slot)
     if since is not None:
         yield from limit_findings(_check_late_backups(views, since, now))
+
+
+def check_backup_locks(views: Views, now: float) -> Iterable[Finding]:
+    """Yield a health finding for each repository whose locks the last backup could not extend."""
+    for record in views.backup_lock_problems():
+        if now - record.reported < LOCK_PROBLEM_SECONDS:
+            yield BACKUP_UNLOCKED.finding(
+                severity="warning",
+                what=record.problem,
+                since=record.reported,
+                impact="When the existing locks end, a stolen access key can destroy the backups.",
+                recovery="The next backup tries again.",
+                action="Check the bucket's default retention and the access key's permissions, then run "
+                "`blockstore backup run`.",
+            )
 
 
 def _check_late_backups(views: Views, since: float, now: float) -> Iterable[Finding]:

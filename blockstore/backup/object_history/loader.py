@@ -1,0 +1,193 @@
+"""Filling a new bucket with versions that keep their IDs, times and locks (docs/design/versioning.md).
+
+Only a mirror accepts stamps, so the bucket becomes the mirror of a source that does not exist, receives its
+first copy, and is detached. It is unusable until then, and every step can be repeated. The lineage is
+derived from the source of the versions, so that no other load, and no real mirror, is ever continued.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator, Sequence
+from functools import partial
+
+from msgspec.structs import replace
+
+from blockstore.backup.object_history.source import CompanionSource
+from blockstore.backup.versioning import skip_used_ids
+from blockstore.backup.volume import BackupVolume
+from blockstore.client import volume_roles
+from blockstore.client.session import ValueSource, VolumeSession
+from blockstore.client.versions import fetch_versioning
+from blockstore.client.volume_settings import change_setting
+from blockstore.codec.checksum import crc32c
+from blockstore.codec.feature_level import LEVEL_WITH_VERSIONS
+from blockstore.codec.files.backup_file import CompanionMeta, decode_companion_meta, encode
+from blockstore.codec.messages import ANY, VERSIONING_SETTING, Entry, KeyMutation, KeyWrite, RoleState
+from blockstore.codec.versions import Stamp, VersioningSetting, encode_stamp, encode_versioning, marker_slot
+from blockstore.codec.wire.role_messages import MIRROR, NOTHING_PUBLISHED
+from blockstore.errors import Corrupt, InvalidRequest, PermissionDenied, PreconditionFailed, data_of
+from blockstore.mirroring.plan import Step, split_steps
+from blockstore.mirroring.transfer import REQUEST_SECONDS, Tally, stream_value
+from blockstore.runtime.interfaces import Buffer
+
+_SNAPSHOTS = ("history-loaded", "history-detached")
+"""The names under which the two transfers are published. Both snapshots are deleted before the load ends."""
+
+
+class HistoryRefused(InvalidRequest):
+    """The bucket cannot receive a history, but would accept ordinary writes. Nothing was changed."""
+
+    wire_name = "InvalidRequest"
+
+
+class HistoryLoader:
+    """One load into a bucket. Writes are thread-safe, and their metadata is an encoded `CompanionMeta`."""
+
+    def __init__(self, volume: BackupVolume, source: str) -> None:
+        """Make an empty bucket read-only, or find the interrupted load of the same `source`."""
+        self._volume = volume
+        self._lineage = 1 + (int.from_bytes(hashlib.sha256(source.encode()).digest()[:8]) >> 3)
+        self._role = volume.run(self._follow)
+
+    async def _follow(self, session: VolumeSession) -> RoleState:
+        role = await volume_roles.fetch_role(session, REQUEST_SECONDS)
+        if (role.role, role.lineage) == (MIRROR, self._lineage):
+            return role
+        check_not_loading(session.name, role)
+        if not await session.cluster.supports_level(LEVEL_WITH_VERSIONS, REQUEST_SECONDS):
+            raise HistoryRefused("Some nodes run a release without object versions.")
+        try:
+            return await volume_roles.follow(
+                session, RoleState(lineage=self._lineage, generation=1), REQUEST_SECONDS
+            )
+        except PermissionDenied:
+            raise HistoryRefused("Writing versions with their times needs the role admin.") from None
+        except PreconditionFailed:
+            raise HistoryRefused(
+                f"Only a new bucket can receive a history, and {session.name!r} already has objects, "
+                "snapshots, versioning or a mirror."
+            ) from None
+
+    @property
+    def is_written(self) -> bool:
+        """Whether an earlier attempt has written everything, so that only `finish` remains."""
+        return self._role.published > NOTHING_PUBLISHED
+
+    @property
+    def until(self) -> int:
+        """The highest ID that this attempt or an earlier one may have written."""
+        return self._role.until
+
+    def begin(self, until: int, origin: int) -> None:
+        """Allow IDs up to `until`. The bucket has no lock yet, so an unfinished one can be deleted."""
+
+        async def work(session: VolumeSession) -> RoleState:
+            role = await volume_roles.begin_transfer(session, until, REQUEST_SECONDS)
+            if await fetch_versioning(session, REQUEST_SECONDS) is None:
+                setting = encode_versioning(VersioningSetting(origin=origin))
+                await change_setting(session, VERSIONING_SETTING, setting, REQUEST_SECONDS)
+            return role
+
+        self._role = self._volume.run(work)
+
+    def list_written(self) -> Iterator[Entry]:
+        """Yield what has been written, in key order."""
+        for page in CompanionSource(self._volume).entries(self.until, b""):
+            yield from page
+
+    def change(self, changes: Sequence[KeyWrite], values: Sequence[Buffer]) -> None:
+        """Atomically write small values and delete keys. `values` holds the data that is not empty."""
+        steps = [_to_step(change) for change in changes]
+        self._volume.run(lambda session: self._commit(session, steps, values))
+
+    def put(self, write: KeyWrite, value: ValueSource) -> None:
+        """Write a large value, or raise `Corrupt` unless it has the size and checksum of `write`."""
+
+        async def work(session: VolumeSession) -> None:
+            with session.upload():
+                open_value = partial(_CheckedStream, write, value)
+                await stream_value(
+                    session, _to_step(write), open_value, partial(self._commit, session), Tally()
+                )
+
+        self._volume.run(work)
+
+    def copy(self, written: Entry, key: bytes, meta: bytes) -> None:
+        """Write the value of an entry of `list_written` again, by reference."""
+        step = _to_step(KeyWrite(key, meta, 0, 0, ANY))
+        step = step._replace(mutation=replace(step.mutation, source=written.key))
+        self._volume.run(lambda session: self._commit(session, [step]))
+
+    def hide(self, name: bytes, created: float) -> None:
+        """Give a name whose current version is lost a delete marker, with the otherwise unused ID `until`."""
+        meta = encode_version(b"", Stamp(self.until, created, is_marker=True))
+        self.change([KeyWrite(name, None, 0, 0, ANY), KeyWrite(marker_slot(name), meta, 0, 0, ANY)], ())
+
+    async def _commit(
+        self, session: VolumeSession, steps: Sequence[Step], values: Sequence[Buffer] = ()
+    ) -> None:
+        changes, stamps = split_steps(steps)
+        await volume_roles.write_mirrored(session, self.until, changes, REQUEST_SECONDS, values, stamps)
+
+    def finish(self, setting: VersioningSetting) -> None:
+        """Apply the setting, show the versions, and make the bucket writable."""
+
+        async def publish(session: VolumeSession) -> int:
+            if not self.is_written:
+                current = await fetch_versioning(session, REQUEST_SECONDS)
+                assert current is not None, "`begin` enables versioning"
+                value = encode_versioning(replace(setting, origin=current.origin, is_deleting=False))
+                await change_setting(session, VERSIONING_SETTING, value, REQUEST_SECONDS)
+                await volume_roles.publish(session, self.until, _SNAPSHOTS[0], 0.0, REQUEST_SECONDS)
+            role = await volume_roles.begin_forced_promotion(session, REQUEST_SECONDS)
+            if role.published < role.until:
+                await volume_roles.publish(session, role.until, _SNAPSHOTS[1], 0.0, REQUEST_SECONDS)
+            await skip_used_ids(session, role.until)
+            return role.until
+
+        until = self._volume.run(publish)
+        for name in _SNAPSHOTS:
+            self._volume.drop(name)
+        self._volume.run(lambda session: volume_roles.detach(session, until, REQUEST_SECONDS))
+
+
+def check_not_loading(name: str, role: RoleState) -> None:
+    """Raise `PreconditionFailed` if the bucket is in the middle of a first copy."""
+    if role.published == NOTHING_PUBLISHED:
+        error = PreconditionFailed(f"Bucket {name!r} is an unfinished restore, import or mirror.")
+        error.next_step = (
+            "Repeat the command that created it, with the same source and options. Otherwise delete the "
+            "bucket, or choose another name."
+        )
+        raise error
+
+
+def encode_version(meta: bytes, stamp: Stamp) -> bytes:
+    """Return the metadata with which a loader writes a new version."""
+    return encode(CompanionMeta(meta, encode_stamp(stamp), stamp.id))
+
+
+def _to_step(write: KeyWrite) -> Step:
+    if write.meta is None:
+        return Step(KeyMutation(write.key))
+    wrapped = decode_companion_meta(write.meta)
+    step = Step(KeyMutation(write.key, wrapped.meta, write.size, write.crc), wrapped.sequence)
+    return step._replace(version=replace(step.entry, stamp=wrapped.stamp))
+
+
+class _CheckedStream:
+    """One pass over a value, from its start."""
+
+    def __init__(self, write: KeyWrite, value: ValueSource) -> None:
+        self._write, self._value = write, value
+        self._size = self._crc = 0
+
+    async def read(self, n_bytes: int) -> Buffer:
+        if not self._size:
+            await self._value.rewind()
+        piece = await self._value.read(n_bytes)
+        self._size, self._crc = self._size + len(piece), crc32c(piece, self._crc)
+        if not piece and (self._size, self._crc) != (self._write.size, self._write.crc):
+            raise Corrupt(data_of(self._write.key), "checksum mismatch")
+        return piece

@@ -1,0 +1,175 @@
+"""The S3 requests for object versions and Object Lock, which obstore lacks. See `listing.py`."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import heapq
+from collections.abc import Iterator, Mapping
+from datetime import UTC, datetime
+from typing import NamedTuple
+from urllib.parse import unquote_plus
+from xml.etree import ElementTree
+
+from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, Unavailable
+from blockstore.s3_client import listing
+from blockstore.s3_client.connection import S3Connection
+from blockstore.s3_client.errors import parse_error_response
+from blockstore.s3_client.listing import S3ListEntry, fetch_page, format_url, parse_entry, try_fetch_document
+
+MODES = ("GOVERNANCE", "COMPLIANCE")
+
+
+class S3Version(NamedTuple):
+    entry: S3ListEntry
+    is_marker: bool
+    is_latest: bool
+
+
+class S3LockConfiguration(NamedTuple):
+    """A bucket's Object Lock. Without a default retention, `mode` is empty."""
+
+    mode: str = ""
+    days: int = 0
+    years: int = 0  # The period as it was given, if that was in years.
+
+
+class S3Retention(NamedTuple):
+    mode: str
+    until: float  # Unix time
+
+
+def list_versions(s3: S3Connection, prefix: str) -> Iterator[S3Version]:
+    """Yield the versions and delete markers whose keys start with `prefix`, in the server's order."""
+    query = {"versions": "", "encoding-type": "url", "prefix": prefix, "max-keys": str(listing.PAGE_KEYS)}
+    while True:
+        page = fetch_page(s3, query, "ListVersionsResult")
+        is_encoded = page.findtext("EncodingType") == "url"
+        for element in page:
+            if element.tag in ("Version", "DeleteMarker"):
+                entry = parse_entry(element, is_encoded=is_encoded)._replace(
+                    version=element.findtext("VersionId") or "null"
+                )
+                yield S3Version(entry, element.tag == "DeleteMarker", element.findtext("IsLatest") == "true")
+        key = page.findtext("NextKeyMarker", "")
+        if page.findtext("IsTruncated", "true" if key else "false").strip().lower() != "true":
+            return
+        previous = dict(query)
+        query["key-marker"] = unquote_plus(key) if is_encoded else key
+        query.pop("version-id-marker", None)
+        if version := page.findtext("NextVersionIdMarker"):
+            query["version-id-marker"] = version
+        if not key or query == previous:
+            raise Unavailable(f"{s3.url} sent an incomplete listing of versions without a new position.")
+
+
+def fetch_histories(s3: S3Connection, prefix: str) -> dict[str, list[S3Version]]:
+    """Return the versions of each key below `prefix`, newest first."""
+    by_key: dict[str, dict[str, S3Version]] = {}
+    for version in list_versions(s3, prefix):
+        by_key.setdefault(version.entry.key, {}).setdefault(version.entry.version, version)
+    return {key: _sort_newest_first(list(versions.values())) for key, versions in by_key.items()}
+
+
+def _sort_newest_first(versions: list[S3Version]) -> list[S3Version]:
+    """Merge markers and versions by their times, because some servers list them separately."""
+    kinds = (
+        [
+            (not each.is_latest, -each.entry.modified, index)
+            for index, each in enumerate(versions)
+            if each.is_marker == is_marker
+        ]
+        for is_marker in (False, True)
+    )
+    return [versions[index] for _, _, index in heapq.merge(*kinds)]
+
+
+def fetch_versioning_status(s3: S3Connection) -> str:
+    """Return "Enabled" or "Suspended", or "" if the bucket was never versioned."""
+    document = _fetch_configuration(s3, "versioning", "the state of versioning")
+    return "" if document is None else document.findtext("Status", "")
+
+
+def fetch_lock_configuration(s3: S3Connection) -> S3LockConfiguration | None:
+    """Return None if the bucket or the server has no Object Lock."""
+    document = _fetch_configuration(s3, "object-lock", "the Object Lock configuration")
+    if document is None or document.findtext("ObjectLockEnabled") != "Enabled":
+        return None
+    mode, days, years = (
+        document.findtext(f"Rule/DefaultRetention/{tag}", "") for tag in ("Mode", "Days", "Years")
+    )
+    if not mode:
+        return S3LockConfiguration()
+    if mode not in MODES or not (days + years).isdecimal():
+        raise InvalidRequest(f"{s3.url} has a default retention of an unknown kind.")
+    n_years = int(years or 0)
+    return S3LockConfiguration(mode, int(days or 0) or 365 * n_years + (n_years + 3) // 4, n_years)
+
+
+def fetch_retention(s3: S3Connection, entry: S3ListEntry) -> S3Retention | None:
+    document = _fetch_lock(s3, entry, "retention", "the retention")
+    if document is None or not (mode := document.findtext("Mode")):
+        return None
+    try:
+        return S3Retention(
+            MODES[MODES.index(mode)],
+            datetime.fromisoformat(document.findtext("RetainUntilDate", "")).timestamp(),
+        )
+    except ValueError:
+        raise InvalidRequest(f"{entry.key} of {s3.url} has a retention of an unknown kind.") from None
+
+
+def fetch_legal_hold(s3: S3Connection, entry: S3ListEntry) -> bool:
+    document = _fetch_lock(s3, entry, "legal-hold", "the legal hold")
+    return document is not None and document.findtext("Status") == "ON"
+
+
+def put_retention(s3: S3Connection, entry: S3ListEntry, retention: S3Retention) -> None:
+    """Set the retention of one version. The server refuses to weaken an existing one."""
+    date = datetime.fromtimestamp(retention.until, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    body = (
+        f'<Retention xmlns="http://s3.amazonaws.com/doc/2006-03-01/"><Mode>{retention.mode}</Mode>'
+        f"<RetainUntilDate>{date}</RetainUntilDate></Retention>"
+    ).encode()
+    headers = {"Content-MD5": base64.b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()}
+    url = format_url(s3, entry.key, {"retention": "", "versionId": entry.version}, is_write=True)
+
+    def put(_: object) -> None:
+        try:
+            s3.library.put(s3.store_at(url, 0, headers), "-", body, use_multipart=False)
+        except s3.exceptions.GenericError as error:
+            if "ETag Header missing" not in str(error):  # obstore expects the response to an upload.
+                raise
+
+    s3.request(f"a longer retention of {entry.key}", put)
+
+
+def _fetch_configuration(s3: S3Connection, resource: str, subject: str) -> ElementTree.Element | None:
+    try:
+        return _fetch_document(s3, "", {resource: ""}, subject)
+    except (NotFound, InvalidRequest):
+        return None
+
+
+def _fetch_lock(s3: S3Connection, entry: S3ListEntry, resource: str, noun: str) -> ElementTree.Element | None:
+    try:
+        return _fetch_document(
+            s3, entry.key, {resource: "", "versionId": entry.version}, f"{noun} of {entry.key}"
+        )
+    except BlockStoreError as error:
+        code = parse_error_response(error.__cause__).code if isinstance(error.__cause__, Exception) else ""
+        if code not in ("NoSuchObjectLockConfiguration", "ObjectLockConfigurationNotFoundError"):
+            raise
+        return None
+
+
+def _fetch_document(
+    s3: S3Connection, key: str, query: Mapping[str, str], subject: str
+) -> ElementTree.Element:
+    def attempt() -> ElementTree.Element:
+        document = try_fetch_document(s3, key, query, subject)
+        if document.tag == "Error":  # It came with the status 200.
+            raise Unavailable(f"{s3.url} did not return {subject}: {document.findtext('Message', '')}.")
+        return document
+
+    return s3.retry.run(attempt)

@@ -1,0 +1,86 @@
+"""`import --versions`, and what a plain import says about the history that it leaves."""
+
+from __future__ import annotations
+
+import random
+
+import blockstore
+from blockstore.backup.object_history import s3_import
+from blockstore.errors import InvalidRequest
+from blockstore.s3_client import listing
+from tests.support.backup.locked_servers import on_both_servers, vault
+from tests.support.backup.own_store import select_store, store
+from tests.support.command_line import command
+from tests.support.object_history import read_history, read_objects
+from tests.support.s3.versions import in_days
+
+__all__ = ["command", "select_store", "store", "vault"]
+
+IMPORT = ("import", "s3://vault", "copy:", "--versions", "--yes")
+
+
+def read_values(bucket):
+    return [(version.name, value) for version, value in read_history(bucket)[1]]
+
+
+@on_both_servers
+def test_history_times_and_locks_are_imported(command, store, vault, monkeypatch):
+    monkeypatch.setattr(listing, "PAGE_KEYS", 2)
+    name, large, until = "a b+ü%", random.Random(1).randbytes(300_000), in_days(3)
+    vault.put(name, large, ObjectLockMode="COMPLIANCE", ObjectLockRetainUntilDate=until, Metadata={"k": "v"})
+    vault.delete_object(Key=name)
+    vault.put(name, b"", ObjectLockLegalHoldStatus="ON")
+    vault.put("gone")
+    vault.delete_object(Key="gone")
+    vault.set_lock(Mode="GOVERNANCE", Years=1)
+    store.create_bucket("plain")
+    report = command("import", "s3://vault", "plain:", "--json").json()
+    assert (report["omitted_versions"], report["omitted_locks"]) == (4, True)
+    command("import", "s3://vault", "plain:", "--versions", "--yes", code=InvalidRequest.exit_code)
+    command(*IMPORT[:-1], code=InvalidRequest.exit_code)
+    command(*IMPORT)
+    copy, source = store.bucket("copy"), vault.list_object_versions()
+    assert read_values(copy) == [(name, b""), (name, None), (name, large), ("gone", None), ("gone", b"1")]
+    versions = list(copy.versions())
+    times = [each["LastModified"].timestamp() for each in source["Versions"] + source["DeleteMarkers"]]
+    assert sorted(each.created for each in versions) == sorted(times)
+    locks = [(each.mode, each.retain_until, each.legal_hold) for each in versions if each.info]
+    assert locks == [(None, None, True), ("compliance", until.timestamp(), False), (None, None, False)]
+    assert (copy.versioning(), versions[2].info.metadata["k"]) == (
+        blockstore.Versioning("enabled", True, "governance", 366),
+        "v",
+    )
+    vault.put("later")
+    command("import", "s3://vault", "copy:")
+    assert read_objects(copy) == {name: b"", "later": b"1"}
+
+
+def test_unfinished_import_follows_its_source_without_reading_twice(command, store, vault, monkeypatch):
+    read, download = [], s3_import.download
+
+    def download_unless_frozen(source, entry, file):
+        if entry.version == frozen:
+            raise InvalidRequest("It is in Glacier.")
+        read.append(entry.version)
+        return download(source, entry, file)
+
+    monkeypatch.setattr(s3_import, "download", download_unless_frozen)
+    for name in ("a", "b", "c", "d"):
+        vault.put(name, name.encode())
+    removed, frozen = vault.put("b", b"2"), vault.put("d", b"2")
+    assert not command(*IMPORT, "--json", code=74).json()["finished"]
+    command("ls", "copy:", code=InvalidRequest.exit_code)
+    vault.put("a", b"2")
+    vault.delete_object(Key="b", VersionId=removed)
+    vault.delete_object(Key="c")
+    command(*IMPORT, "--allow-incomplete", code=74)
+    assert read_values(store.bucket("copy")) == [
+        ("a", b"2"),
+        ("a", b"a"),
+        ("b", b"b"),
+        ("c", None),
+        ("c", b"c"),
+        ("d", None),
+        ("d", b"d"),
+    ]
+    assert len(read) == len(set(read)) == 6

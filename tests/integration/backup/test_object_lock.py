@@ -1,0 +1,176 @@
+"""Repositories in buckets with Object Lock."""
+
+from __future__ import annotations
+
+import random
+from contextlib import suppress
+from datetime import timedelta
+
+from botocore.exceptions import ClientError
+
+import blockstore
+from blockstore.backup import object_lock
+from blockstore.errors import InvalidRequest, NotFound, PermissionDenied
+from blockstore.s3_client import listing
+from tests.support.backup.locked_servers import on_both_servers, vault
+from tests.support.backup.own_store import select_store, store
+from tests.support.command_line import command
+from tests.support.local_files import read_files
+from tests.support.object_history import DAY, read_history, read_objects, wall
+from tests.support.s3.versions import in_days
+from tests.support.waiting import wait_until
+
+__all__ = ["command", "select_store", "store", "vault", "wall"]
+
+REPOSITORY = "s3://vault/our backups"
+
+
+def list_versions(vault, *kinds):
+    pages = vault.s3.get_paginator("list_object_versions").paginate(Bucket="vault")
+    return [each for page in pages for kind in kinds or ["Versions"] for each in page.get(kind, [])]
+
+
+def try_delete(vault, version):
+    with suppress(ClientError):
+        vault.delete_object(
+            Key=version["Key"], VersionId=version["VersionId"], BypassGovernanceRetention=True
+        )
+        return True
+    return False
+
+
+def attack(vault):
+    """Remove the default, and destroy, overwrite and hide all that is possible. Return the destroyed keys."""
+    vault.set_lock()
+    versions = list_versions(vault, "Versions", "DeleteMarkers")
+    destroyed = [version["Key"] for version in versions if try_delete(vault, version)]
+    for key in {version["Key"] for version in versions}:
+        vault.put(key, b"encrypted")
+        vault.delete_object(Key=key)
+    return destroyed
+
+
+def has_warning(store):
+    return any(fact.code == "backup-unlocked" for fact in store.status().facts)
+
+
+def test_ransomware_drill(command, store, vault, wall, tmp_path):
+    vault.set_lock(Mode="COMPLIANCE", Days=30)
+    canary = {"Key": "canary", "VersionId": vault.put("canary")}
+    vault.put_object_retention(**canary, Retention={"Mode": "COMPLIANCE", "RetainUntilDate": in_days(90)})
+    command("backup", "init", REPOSITORY)
+    rng, docs, plain = random.Random(1), store.create_bucket("docs"), store.create_bucket("plain")
+    docs.set_versioning()
+    docs.put("constant", rng.randbytes(5_000))
+    store.create_bucket("cold").put("x", b"archived")
+    command("archive", "create", "cold", REPOSITORY, "--yes")
+    backups = {}
+    for day in (0, 5, 20, 40, 55, 62, 64, 80, 90):
+        wall.offset = day * DAY
+        docs.put("daily", rng.randbytes(2_000))
+        plain.put("daily", rng.randbytes(2_000))
+        versions = [line["version"] for line in command("backup", "run", REPOSITORY, "--json").lines()]
+        backups[day] = versions, read_history(docs), read_objects(plain)
+        if day == 5:
+            command("backup", "hold", REPOSITORY, *versions)
+    assert not has_warning(store)
+    wall.offset = 91 * DAY
+    earlier = ("--repository-at", wall.mark().isoformat())
+    wait_until(lambda: try_delete(vault, canary), "the cluster time to follow the clock")
+    assert any("/packs/" in key for key in attack(vault))
+
+    assert "--repository-at" in command("backup", "list", REPOSITORY, code=NotFound.exit_code).err
+    listed = {
+        entry["version"]
+        for entry in command("backup", "list", REPOSITORY, *earlier, "--json").json()["versions"]
+    }
+    for day in (5, 62, 64, 80, 90):
+        (of_docs, of_plain), history, objects = backups[day]
+        assert {of_docs, of_plain} <= listed
+        command("backup", "restore", REPOSITORY, f"docs@{of_docs}:", f"day-{day}:", "--history", *earlier)
+        command("backup", "restore", REPOSITORY, f"plain@{of_plain}:", tmp_path / str(day), *earlier)
+        assert (read_history(store.bucket(f"day-{day}")), read_files(str(tmp_path / str(day)))) == (
+            history,
+            objects,
+        )
+    command("backup", "export", REPOSITORY, *earlier, "--to", tmp_path / "rescued")
+    for name, source in {"direct": (REPOSITORY, *earlier), "copied": (tmp_path / "rescued",)}.items():
+        command("backup", "rebuild", *source, "--store", tmp_path / name)
+        with blockstore.open(tmp_path / name) as rebuilt:
+            assert (read_history(rebuilt.bucket("docs")), read_objects(rebuilt.bucket("plain"))) == backups[
+                90
+            ][1:]
+    command("archive", "recall", "cold", "--store", tmp_path / "copied")
+    assert command("cat", "cold:x", "--store", tmp_path / "copied").out == "archived"
+
+
+@on_both_servers
+def test_locks_are_extended_and_survive_an_attack(command, store, vault, monkeypatch):
+    monkeypatch.setattr(listing, "PAGE_KEYS", 7)
+    vault.set_lock(Mode="COMPLIANCE", Days=1)
+    command("backup", "init", REPOSITORY)
+    store.create_bucket("docs").put("x", b"precious")
+    command("backup", "run", REPOSITORY)
+    needed = [
+        each
+        for each in list_versions(vault)
+        if each["Key"].split("/")[1] in ("keys", "packs", "listings", "README")
+    ]
+    ids = [{"Key": each["Key"], "VersionId": each["VersionId"]} for each in needed]
+    vault.put_object_retention(**ids[0], Retention={"Mode": "COMPLIANCE", "RetainUntilDate": in_days(99)})
+    vault.set_lock(Mode="COMPLIANCE", Days=8)
+    assert "warning" not in command("backup", "run", REPOSITORY).err
+    assert len(ids) == 5
+    assert all(
+        vault.get_object_retention(**each)["Retention"]["RetainUntilDate"] > in_days(9) for each in ids
+    )
+    assert command("backup", "extend-locks", REPOSITORY, "--json").json()["extended"] == 0
+    time = max(each["LastModified"] for each in list_versions(vault)) + timedelta(microseconds=500)
+    attack(vault)
+    command("backup", "verify", REPOSITORY, "--read-data", "--repository-at", time.isoformat())
+    assert (
+        command("backup", "restore", REPOSITORY, "docs:x", "-", "--repository-at", time.isoformat()).out
+        == "precious"
+    )
+
+
+def test_status_warns_while_the_protection_fails(command, store, vault, wall, monkeypatch):
+    def deny(*_):
+        raise PermissionDenied("Access denied.")
+
+    def back_up(*, warns):
+        assert ("warning" in command("backup", "run", REPOSITORY).err, has_warning(store)) == (warns, warns)
+
+    command("backup", "init", REPOSITORY)
+    store.create_bucket("docs").put("x", b"precious")
+    back_up(warns=False)
+    command("backup", "extend-locks", REPOSITORY, code=InvalidRequest.exit_code)
+    vault.set_lock(Mode="COMPLIANCE", Days=8)
+    with monkeypatch.context() as patch:
+        patch.setattr(object_lock, "put_retention", deny)
+        back_up(warns=True)
+    back_up(warns=False)
+    vault.set_lock()
+    back_up(warns=True)
+
+    vault.set_lock(Mode="COMPLIANCE", Days=20)
+    [pack] = (each for each in list_versions(vault) if "/packs/" in each["Key"])
+    vault.put(pack["Key"], bytes(pack["Size"]))
+    back_up(warns=True)
+    assert vault.get_object_retention(Key=pack["Key"], VersionId=pack["VersionId"])["Retention"][
+        "RetainUntilDate"
+    ] > in_days(20)
+    assert (
+        command(
+            "backup", "restore", REPOSITORY, "docs:x", "-", "--repository-at", wall.mark().isoformat()
+        ).out
+        == "precious"
+    )
+
+
+def test_prune_reports_that_a_versioned_bucket_frees_nothing(command, store, vault):
+    command("backup", "init", REPOSITORY)
+    store.create_bucket("docs").put("x", random.Random(1).randbytes(9_000))
+    version = command("backup", "run", REPOSITORY, "--json").json()["version"]
+    report = command("backup", "prune", REPOSITORY, version, "--now", "--yes", "--json").json()
+    assert (report["freed_bytes"], report["retained_bytes"] > 9_000) == (0, True)
