@@ -33,7 +33,7 @@ LEVELS: Final = {
     7: (
         "Floors of open journal chunks; reports of unreadable fragment files and of refused clients; "
         "cache leases; the hosts and processes of mounts; public access blocks and ownership controls; "
-        "warnings about the locks of backups."
+        "warnings about the locks of backups; expiry that keeps null versions."
     ),
 }
 
@@ -63,6 +63,7 @@ LEVEL_WITH_FILE_SYSTEMS: Final = 5
 LEVEL_WITH_FILE_UPLOADS: Final = 5
 LEVEL_WITH_HANDOVERS: Final = 6
 LEVEL_WITH_JOURNAL_FLOORS: Final = 7
+LEVEL_WITH_KEPT_NULL_VERSIONS: Final = 7
 LEVEL_WITH_KEY_MUTATIONS: Final = 2
 LEVEL_WITH_KEY_OPTIONS: Final = 5
 LEVEL_WITH_KNOWN_LENGTHS: Final = 6

@@ -20,11 +20,14 @@ from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.client.volume_roles import fetch_role
 from blockstore.client.volume_settings import fetch_marks, fetch_setting
+from blockstore.codec.feature_level import LEVEL_WITH_KEPT_NULL_VERSIONS
 from blockstore.codec.messages import (
     ABSENT,
     EXPIRY_SETTING,
+    ChangeKeys,
     Entry,
     ExpiryRun,
+    KeyMutation,
     KeyWrite,
     SnapshotRecord,
     WriteMany,
@@ -160,7 +163,7 @@ class _Deleter:
             raise PassStoppedError
         return self._fence
 
-    async def delete(self, batch: Sequence[DueGroup]) -> list[Entry]:
+    async def delete(self, batch: Sequence[DueGroup], *, keeps_null_versions: bool = False) -> list[Entry]:
         """Delete the versions of a batch that are still current, and return them."""
         session, timeout = self._session, self._timeout
         await self.verify_rules()
@@ -175,8 +178,16 @@ class _Deleter:
             assert all(entry.sequence <= self.snapshot.sequence for entry in entries)
             deletes = [KeyWrite(entry.key, None, 0, 0, entry.sequence) for entry in entries]
             records = [self._build_record(self.snapshot, group) for group in batch]
+            op: WriteMany | ChangeKeys = WriteMany((*deletes, *records), ((FENCE_KEY, self._fence),))
+            if keeps_null_versions:
+                mutations = [
+                    KeyMutation(each.key, expected=each.expected, at=self.snapshot.sequence)
+                    for each in deletes
+                ]
+                mutations += [KeyMutation(each.key, each.meta, expected=each.expected) for each in records]
+                op = ChangeKeys(tuple(mutations), op.conditions)
             with suppress(PreconditionFailed):
-                await session.request(WriteMany((*deletes, *records), ((FENCE_KEY, self._fence),)), timeout)
+                await session.request(op, timeout)
                 return entries
             if await fetch_fence(session, timeout) != self._fence:
                 raise PassStoppedError
@@ -236,8 +247,14 @@ class _Pass:
     async def _expire(self, batch: Sequence[DueGroup], versions: VersionPass) -> None:
         due = [entry for _, group in batch for entry in group]
         null_versions = await versions.fetch_null_versions(due)
-        entries = due if self._deleter is None else await self._deleter.delete(batch)
-        await versions.report_replaced(null_versions, entries)
+        keeps = bool(null_versions) and await self._session.cluster.supports_level(
+            LEVEL_WITH_KEPT_NULL_VERSIONS, self._timeout
+        )
+        entries = (
+            due if self._deleter is None else await self._deleter.delete(batch, keeps_null_versions=keeps)
+        )
+        if not keeps:
+            await versions.report_replaced(null_versions, entries)
         self._n_skipped += len(due) - len(entries)
         self._n_objects += len(entries)
         self._n_bytes += sum(entry.size for entry in entries)

@@ -19,8 +19,7 @@ class Expired(msgspec.Struct, frozen=True):
         skipped: The number of due objects and versions that changed, or were left for the next pass.
         undo_snapshot: The snapshot that keeps the deleted objects for `Bucket.undo_expiry`, or `""`.
         stopped: True if the pass ended early because the rules changed or an undo began.
-        versions: The number of permanently deleted noncurrent versions, without delete markers. While
-            versioning is suspended, it includes the null versions that expired objects' markers replace.
+        versions: The number of permanently deleted noncurrent versions, without delete markers.
         version_bytes: Their total size.
         markers: The number of removed delete markers.
         locked: The number of due versions that stay because of a retention or a legal hold.

@@ -3,8 +3,8 @@
 Each deletion is conditional on the listed entry, on the newer versions that its rule keeps, and on the pass's
 fence. Memory is bounded by one page.
 
-While versioning is suspended, the marker of an expired object also replaces its name's noncurrent null
-version, as in Amazon S3. This module counts those versions too.
+Below feature level 7, the marker of an expired object in a suspended bucket also replaces its name's
+noncurrent null version. This module counts those versions too.
 """
 
 from __future__ import annotations

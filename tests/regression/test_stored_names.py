@@ -51,7 +51,7 @@ ENCODED_BY_NAME: dict[str, type] = {
 }
 
 APPENDED_FIELDS = {
-    "backup version": ["restrictions"],
+    "backup version": ["restrictions", "companion", "companion_of", "versioning_setting"],
     "backup version set": ["archives"],
     "node.json disk": ["removing"],
     "durability assumptions": ["machine_failures_a_year"],

@@ -492,6 +492,8 @@ class KeyMutation(WireStruct, frozen=True):
 
     It writes a value like `KeyWrite`, copies `source` by reference, or, with neither, deletes the key. The
     source may be the key itself, and is read before any mutation of the request is applied.
+
+    A mutation with `at` frees no noncurrent null version. From level 7, a deletion may therefore have it too.
     """
 
     key: bytes

@@ -365,7 +365,7 @@ def _check_change(
                     "Invalid request from the client: a change cannot have both a value and a source key."
                 )
             crc = 0
-        elif meta is None and (mutation.numbers or mutation.at):
+        elif meta is None and mutation.numbers:
             raise InvalidRequest("Invalid request from the client: a deletion cannot change numeric fields.")
         values.append(KeyWrite(mutation.key, meta, size, crc, ANY, extents))
     _check_values(values, call, payload, check_target)

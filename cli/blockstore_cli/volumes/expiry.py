@@ -171,8 +171,7 @@ def _warn_of_rule(bucket: blockstore.Bucket, rule: blockstore.Expiry | None) -> 
     """Warn if a new rule is unlikely to do what is intended, and return the warnings for the JSON result."""
     if rule is None:
         return []
-    state = bucket.versioning().state
-    is_versioned = state != "off"
+    is_versioned = bucket.versioning().state != "off"
     list_names = bucket.versions if is_versioned else bucket.list
     unmatched = describe_unmatched_prefix(
         bucket.name, rule.prefix, lambda prefix: any(True for _ in list_names(prefix))
@@ -184,11 +183,6 @@ def _warn_of_rule(bucket: blockstore.Bucket, rule: blockstore.Expiry | None) -> 
         warnings.append(
             f"Bucket {bucket.name} is versioned. Expired objects that become noncurrent versions keep their "
             "space until a rule with --noncurrent-days deletes them."
-        )
-    if state == "suspended" and (rule.days or rule.date):
-        warnings.append(
-            f"Versioning of {bucket.name} is suspended. Expiring an object also destroys its noncurrent null "
-            "version, which --undo cannot bring back. Enable versioning to keep such versions."
         )
     if warnings and not settings().json:
         print_notice("\n".join(warnings))

@@ -177,9 +177,10 @@ async def test_days_remove_a_sole_marker_of_that_age(bucket: aio.Bucket, days: D
         *((False, [Expiry(noncurrent_days=1, keep_versions=n, larger_than=5)]) for n in (None, 1, 2)),
     ],
 )
-async def test_a_replaced_null_version_is_reported_once(
-    bucket: aio.Bucket, days: Days, is_enabled: bool, rules: list[Expiry]
+async def test_a_null_version_that_older_nodes_replace_is_reported_once(
+    bucket: aio.Bucket, days: Days, is_enabled: bool, rules: list[Expiry], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("blockstore.expiry.passes.LEVEL_WITH_KEPT_NULL_VERSIONS", 99)
     await bucket.put("a", bytes(7))
     await bucket.put("current", b"1")
     await write(bucket, "a", 2, 3)
@@ -195,3 +196,21 @@ async def test_a_replaced_null_version_is_reported_once(
     assert (7 in await history(bucket)) == is_enabled
     await bucket.undo_expiry()
     assert await bucket.get("current") == b"1"
+
+
+async def test_expiry_in_a_suspended_bucket_keeps_a_noncurrent_null_version(
+    bucket: aio.Bucket, days: Days
+) -> None:
+    await bucket.put("a", b"null")
+    await bucket.put("current", b"1")
+    await write(bucket, "a", 2)
+    await bucket.set_versioning(False)
+    await bucket.set_rules([Expiry(days=1)])
+    days.advance(3)
+    for dry_run in (True, False):
+        result = await bucket.expire(dry_run=dry_run)
+        assert (result.objects, result.versions) == (2, 0)
+    assert not await bucket.exists("a")
+    await bucket.undo_expiry()
+    assert (await bucket.get("a", version="null"), await bucket.get("current")) == (b"null", b"1")
+    assert len(await bucket.get("a")) == 2
