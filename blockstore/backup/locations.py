@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TypeAlias
@@ -15,7 +15,7 @@ from blockstore.runtime.object_store import DirectoryStore, ObjectStore
 from blockstore.s3_client.connection import S3Connection
 from blockstore.s3_client.store import BucketStore
 from blockstore.s3_client.versioned_store import EarlierStore
-from blockstore.s3_client.versions import fetch_histories
+from blockstore.s3_client.versions import S3Version, fetch_histories
 
 RepositoryLocation: TypeAlias = ObjectStore
 
@@ -40,7 +40,18 @@ def rewind_location(location: RepositoryLocation, time: float) -> RepositoryLoca
     """Return the read-only state that a repository in a versioned S3 bucket had at a Unix time."""
     if not isinstance(location, BucketStore):
         raise InvalidRequest(f"{location} is a directory. Only a repository in S3 has earlier states.")
-    return EarlierStore(location.connection, time, ("packs", "listings", "versions", "sets"))
+    histories = fetch_histories(location.connection, location.connection.root)
+    if {version.entry.version for versions in histories.values() for version in versions} == {"null"}:
+        raise InvalidRequest(f"{location} keeps no versions, so it has no earlier state.")
+    return view_originals(location.connection, histories, time)
+
+
+def view_originals(
+    s3: S3Connection, histories: Mapping[str, Sequence[S3Version]], time: float
+) -> RepositoryLocation:
+    """Return a repository as of `time`, without the overwrites and deletions that no backup can mean."""
+    undeleted = ("packs", "listings", "locks")
+    return EarlierStore(s3, histories, time, (*undeleted, "versions", "sets"), undeleted)
 
 
 def is_rewound(location: RepositoryLocation) -> bool:

@@ -6,6 +6,7 @@ archives must stay so for that period from now. Locks are extended by a quarter 
 recorded, so that most runs lock only their new files. A lost record only costs requests.
 
 All times come from the S3 server. A wrong local clock could otherwise lock files for years, or not at all.
+Files are read from their original S3 versions, so overwriting one does not end the protection of others.
 """
 
 from __future__ import annotations
@@ -19,7 +20,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from blockstore.backup.histories import VersionFile, group_histories
+from blockstore.backup.locations import view_originals
 from blockstore.backup.object_history.companions import without_companions
 from blockstore.backup.repository import Repository, path_of
 from blockstore.codec.files.backup_file import ListingRef, LockRecord
@@ -32,10 +36,13 @@ from blockstore.errors import (
     Unavailable,
     UnknownFormat,
 )
+from blockstore.formatting import format_count
 from blockstore.runtime.object_store import ObjectStore, StoredFile
 from blockstore.s3_client.connection import S3Connection
 from blockstore.s3_client.listing import S3ListEntry
+from blockstore.s3_client.reader import BucketReader
 from blockstore.s3_client.store import BucketStore
+from blockstore.s3_client.versioned_store import is_file_name
 from blockstore.s3_client.versions import (
     S3LockConfiguration,
     S3Retention,
@@ -51,6 +58,7 @@ N_THREADS = 8
 
 _CLOCK_SUFFIX = ".clock"
 _ALWAYS_NEEDED = ("README", "keys", "holds", "heirs", "archives")
+_WEAKER_AND_STRONGER = ("GOVERNANCE", "COMPLIANCE")
 _DAMAGE = (Corrupt, NotFound, UnknownFormat)
 
 OnExtended = Callable[[int, int], None]
@@ -64,40 +72,61 @@ class LockResult(NamedTuple):
     until: float = 0.0  # The Unix time up to which the newest and the held backups are locked.
     n_extended: int = 0
     problem: str = ""
+    is_unknown: bool = False  # The access key may not ask whether the bucket has Object Lock.
 
 
 def extend_locks(
-    repository: Repository, on_extended: OnExtended = lambda n_files, n_bytes: None
+    repository: Repository,
+    on_extended: OnExtended = lambda n_files, n_bytes: None,
+    *,
+    accepts_default: bool = False,
 ) -> LockResult:
-    """Extend the locks that would end too early. A failure is reported in the result."""
+    """Extend the locks that would end too early. A failure is reported in the result.
+
+    A default retention that has become weaker is a problem until a call `accepts_default`.
+    """
     files = repository.files
     if not isinstance(files, BucketStore):
         return LockResult()
+    s3 = files.connection
     try:
-        record = _read_newest_record(repository)
-        was_locked = max(record.dates.values(), default=0) > time.time()
         try:
-            default = fetch_lock_configuration(files.connection)
+            default = fetch_lock_configuration(s3)
         except PermissionDenied:
-            if was_locked or files.connection.checksum:  # Only locked buckets require checksums.
+            if s3.checksum or _list_lock_files(files):  # Only locked buckets require checksums.
                 raise
+            return LockResult(is_unknown=True)
+        if default is None:
             return LockResult()
-        if default is not None and default.mode:
-            return _LockExtension(repository, files.connection, default, record).run(on_extended)
-        if was_locked:
-            return LockResult(
-                problem=f"{files} has lost its default retention, so new backups are not locked."
-            )
+        record = _read_newest_record(repository, s3)
+        is_weaker = (
+            default.days < record.expected_days
+            or (default.mode, record.expected_mode) == _WEAKER_AND_STRONGER
+        )
+        if accepts_default or not is_weaker:
+            record = replace(record, expected_mode=default.mode, expected_days=default.days)
+        result = LockResult()
+        if default.mode:
+            result = _LockExtension(repository, s3, default, record).run(on_extended)
+        elif is_weaker and accepts_default:
+            repository.put_lock_record(_new_path(), record)
     except BlockStoreError as error:
         return LockResult(problem=f"The locks of {files} could not be extended: {error}")
-    return LockResult()
+    if accepts_default or not is_weaker:
+        return result
+    now = f"{default.mode} for {format_count(default.days, 'day')}" if default.mode else "gone"
+    return result._replace(
+        problem=f"The default retention of {files} was {record.expected_mode} for "
+        f"{format_count(record.expected_days, 'day')}, and is now {now}. If that is intended, run "
+        f"`blockstore backup extend-locks --accept-default`. {result.problem}".rstrip()
+    )
 
 
 def list_old_lock_files(files: ObjectStore, before: float) -> list[str]:
     """Return the files in `locks/` that were written earlier than `before`, except the newest record."""
     stored = _list_lock_files(files)
-    newest = _find_newest_record(stored)
-    return [file.name for file in stored if file.modified < before and file is not newest]
+    newest = _sort_records(stored)[:1]
+    return [file.name for file in stored if file.modified < before and file not in newest]
 
 
 def _list_lock_files(files: ObjectStore) -> list[StoredFile]:
@@ -107,51 +136,61 @@ def _list_lock_files(files: ObjectStore) -> list[StoredFile]:
         return []
 
 
-def _find_newest_record(stored: Iterable[StoredFile]) -> StoredFile | None:
+def _sort_records(stored: Iterable[StoredFile]) -> list[StoredFile]:
+    """Return the records, newest first."""
     records = (file for file in stored if not file.name.endswith(_CLOCK_SUFFIX))
-    return max(records, key=lambda file: (file.modified, file.name), default=None)
+    return sorted(records, key=lambda file: (file.modified, file.name), reverse=True)
 
 
-def _read_newest_record(repository: Repository) -> LockRecord:
-    if (newest := _find_newest_record(_list_lock_files(repository.files))) is not None:
+def _read_newest_record(repository: Repository, s3: S3Connection) -> LockRecord:
+    files = view_originals(s3, fetch_histories(s3, f"{s3.root}locks/"), math.inf)
+    for file in _sort_records(files.list("locks")):
         with suppress(*_DAMAGE):
-            return repository.read_lock_record(newest.name)
-    return LockRecord("", {})
+            return repository.with_files(files).read_lock_record(file.name)
+    return LockRecord("", {}, "", 0)
+
+
+def _new_path() -> str:
+    """Return the name of a new record. The local time orders those that the server dates alike."""
+    return f"locks/{time.time_ns():016x}-{secrets.token_hex(4)}"
 
 
 class _LockExtension:
     def __init__(
         self, repository: Repository, s3: S3Connection, default: S3LockConfiguration, record: LockRecord
     ) -> None:
-        self._repository, self._s3, self._mode = repository, s3, default.mode
-        self._period = default.days * DAY_SECONDS
-        self._path = f"locks/{time.time_ns():016x}-{secrets.token_hex(4)}"
-        # Backups are listed before the files, so that the files of a concurrent run are not missed.
-        self._backups = [file for file in repository.versions("", {}) if file.version.until is None]
+        self._repository, self._s3, self._mode, self._record = repository, s3, default.mode, record
+        self._period, self._path = default.days * DAY_SECONDS, _new_path()
+        # Backups are listed before the files, so that those of a concurrent run do not seem to be missing.
+        self._held = repository.held()
+        self._paths = {file.name for file in repository.files.list("versions")}
         repository.files.create(self._path + _CLOCK_SUFFIX, [b"\n"])
-        self._histories = {
-            key.removeprefix(s3.root): each for key, each in fetch_histories(s3, s3.root).items()
-        }
-        if self._path + _CLOCK_SUFFIX not in self._histories:
-            raise Unavailable(f"{s3.url} does not list the files that were just written.")
+        histories = fetch_histories(s3, s3.root)
+        self._originals = repository.with_files(view_originals(s3, histories, math.inf))
+        self._histories = {key.removeprefix(s3.root): versions for key, versions in histories.items()}
         self._now = self._written_at(self._path + _CLOCK_SUFFIX)
+        if not self._now:
+            raise Unavailable(f"{s3.url} does not list the files that were just written.")
+        latest = self._with_slack(self._now + self._period)  # A later date would be forged or outdated.
         dates = record.dates if record.mode == self._mode else {}
-        self._dates = {digest: date for digest, date in dates.items() if date > self._now}
+        self._dates = {digest: date for digest, date in dates.items() if self._now < date <= latest}
         self._listings: dict[ListingRef, list[str]] = {}
+        self._changed = set[str]()
         self._problems: list[str] = []
-        self._weaker = ""  # A file that the server keeps in GOVERNANCE mode under a COMPLIANCE default.
 
     def run(self, on_extended: OnExtended) -> LockResult:
         required = dict(self._list_other_files())
         contents: dict[str, tuple[ListingRef, ...]] = {}
         listings: dict[ListingRef, float] = {}
         for (path, version), date in self._list_backups():
+            required[path] = date
             # A completely locked backup has a date of its own, which spares reading its listings.
             if self._dates.get(_hash(path), 0) < date:
-                required[path], contents[path] = date, version.listings
+                contents[path] = version.listings
                 listings.update({ref: max(date, listings.get(ref, 0)) for ref in version.listings})
         for ref, date in listings.items():
             required.update({name: max(date, required.get(name, 0)) for name in self._read_files(ref)})
+        self._changed.update(filter(self._is_changed, required))
         due = [
             (entry, date)
             for name, date in required.items()
@@ -164,40 +203,51 @@ class _LockExtension:
             for path, refs in contents.items():
                 self._dates[_hash(path)] = min([self._find_end([path]), *(ends.get(ref, 0) for ref in refs)])
         finally:
-            self._repository.put_lock_record(self._path, LockRecord(self._mode, self._dates))
-        self._problems += [
-            f"{name} was deleted or overwritten" for name in required if self._is_changed(name)
-        ]
-        problem = ""
-        if self._problems:
-            problem = (
-                f"Backups in {self._s3.url} are damaged: {self._problems[0]}. Run `blockstore backup verify`."
+            self._repository.put_lock_record(
+                self._path, replace(self._record, mode=self._mode, dates=self._dates)
             )
-        elif self._weaker:
-            problem = (
-                f"Files of {self._s3.url}, such as {self._weaker}, are locked only in GOVERNANCE mode. "
-                "Export the repository to a new prefix, and continue there."
+        problems = self._problems[:1]
+        if self._changed:
+            problems.append(
+                f"Backups in {self._s3.url} need {format_count(len(self._changed), 'deleted or changed file')}"
+                f", such as {min(self._changed)}. Run `blockstore backup verify`."
             )
-        return LockResult(self._mode, self._now + self._period, len(due), problem)
+        return LockResult(self._mode, self._now + self._period, len(due), " ".join(problems))
 
     def _list_backups(self) -> Iterator[tuple[VersionFile, float]]:
         """Yield the backups and companions to protect, each with the date up to which it must be locked."""
-        repository, by_path = self._repository, {file.path: file for file in self._backups}
-        dropped = repository.dropped_versions(*repository.latest_mark()[1:])
-        backups = [file for file in without_companions(self._backups) if file.path not in dropped]
-        renewed = repository.held() | {history.newest.path for history in group_histories(backups)}
+        dropped = self._repository.dropped_versions(*self._repository.latest_mark()[1:])
+        paths = self._paths - dropped
+        files = [file for file in self._originals.versions("", {}) if file.path in paths]
+        files += self._read_backups(self._held.difference(file.path for file in files))
+        backups = [file for file in without_companions(files) if file.version.until is None]
+        renewed = self._held | {history.newest.path for history in group_histories(backups)}
         for file in backups:
             start = self._now if file.path in renewed else min(self._now, self._written_at(file.path))
             if start + self._period > self._now:
-                for path in by_path.keys() & {file.path, file.version.companion}:
-                    yield by_path[path], start + self._period
+                for member in (file, *self._read_backups(filter(None, [file.version.companion]))):
+                    yield member, start + self._period
+
+    def _read_backups(self, paths: Iterable[str]) -> Iterator[VersionFile]:
+        for path in paths:
+            try:
+                yield VersionFile(path, self._originals.read_version(path))
+            except _DAMAGE:
+                self._changed.add(path)
 
     def _list_other_files(self) -> Iterator[tuple[str, float]]:
-        present = [name for name, versions in self._histories.items() if not versions[0].is_marker]
+        present = [
+            name
+            for name, versions in self._histories.items()
+            if is_file_name(name) and not versions[0].is_marker
+        ]
         sets = [name for name in present if name.startswith("sets/")]
         names = [name for name in present if name.partition("/")[0] in _ALWAYS_NEEDED]
         for name in (*names, *sorted(sets, key=self._written_at)[-1:]):
             yield name, self._now + self._period
+
+    def _with_slack(self, date: float) -> int:
+        return math.ceil(date + SLACK_SHARE * self._period)
 
     def _written_at(self, name: str) -> float:
         return self._histories[name][0].entry.modified if name in self._histories else 0.0
@@ -206,9 +256,9 @@ class _LockExtension:
         """Return the names of a listing and of its packs."""
         name = path_of("listing", ref.digest)
         try:
-            packs = self._repository.listing(ref).directory.packs
+            packs = self._originals.listing(ref).directory.packs
         except _DAMAGE:
-            self._problems.append(f"{name} is unreadable")
+            self._changed.add(name)
             return [name]
         self._listings[ref] = [name, *(path_of("pack", pack.digest) for pack in packs)]
         return self._listings[ref]
@@ -225,13 +275,19 @@ class _LockExtension:
 
     def _is_changed(self, name: str) -> bool:
         entries = self._choose_versions(name)
-        return not entries or self._histories[name][0].is_marker or entries[0].etag != entries[-1].etag
+        if not entries or self._histories[name][0].is_marker or entries[0].size != entries[-1].size:
+            return True
+        if entries[0].etag == entries[-1].etag:
+            return False
+        reader = BucketReader(self._s3, "")  # With server-side encryption, equal bytes have different ETags.
+        newest, original = (reader.read(name, 0, entry.size, entry.version).data for entry in entries)
+        return newest != original
 
     def _find_end(self, names: Iterable[str]) -> int:
         """Return the earliest end of the files' locks, or 0 if a file is missing or was changed."""
         return min(
             0
-            if self._is_changed(name)
+            if name in self._changed
             else min(self._dates[_hash(entry.key, entry.version)] for entry in self._choose_versions(name))
             for name in names
         )
@@ -239,15 +295,25 @@ class _LockExtension:
     def _extend_all(self, due: list[tuple[S3ListEntry, float]], on_extended: OnExtended) -> None:
         pool = ThreadPoolExecutor(N_THREADS, "locks")
         try:
-            for (entry, _), date in zip(due, pool.map(lambda pair: self._extend(*pair), due), strict=True):
+            for (entry, _), date in zip(
+                due, pool.map(lambda pair: self._try_extend(*pair), due), strict=True
+            ):
                 self._dates[_hash(entry.key, entry.version)] = date
                 on_extended(1, entry.size)
         finally:
             pool.shutdown(cancel_futures=True)
 
+    def _try_extend(self, entry: S3ListEntry, required: float) -> int:
+        """Return 0 after a refusal that concerns only this file, so that the next run tries it again."""
+        try:
+            return self._extend(entry, required)
+        except (InvalidRequest, NotFound) as error:
+            self._problems.append(str(error))
+            return 0
+
     def _extend(self, entry: S3ListEntry, required: float) -> int:
         """Lock a version at least until `required`, and return the date."""
-        until = math.ceil(required + SLACK_SHARE * self._period)
+        until = self._with_slack(required)
         try:
             put_retention(self._s3, entry, S3Retention(self._mode, until))
         except (PermissionDenied, InvalidRequest):  # The version may have a later date or another mode.
@@ -255,14 +321,16 @@ class _LockExtension:
             with suppress(PermissionDenied, InvalidRequest):
                 existing = fetch_retention(self._s3, entry)
             if existing is not None and existing.until >= required:
-                until = math.floor(existing.until)
+                until = min(until, math.floor(existing.until))
             elif existing is not None and existing.mode != self._mode:
                 put_retention(self._s3, entry, S3Retention(existing.mode, until))
             else:
                 raise
-            if (existing.mode, self._mode) == ("GOVERNANCE", "COMPLIANCE"):
-                self._weaker = entry.key
-                return 0  # Every run tries it again, and reports it.
+            if (existing.mode, self._mode) == _WEAKER_AND_STRONGER:
+                raise InvalidRequest(
+                    f"Files of {self._s3.url}, such as {entry.key}, are locked only in GOVERNANCE mode. "
+                    "Export the repository to a new prefix, and continue there."
+                ) from None
         return until
 
 

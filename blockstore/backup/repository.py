@@ -129,6 +129,12 @@ class Repository:
         self._version_cache: dict[str, tuple[StoredFile, VersionRecord]] = {}
         """A cache of version files, which are immutable and which one command reads repeatedly."""
 
+    def with_files(self, files: ObjectStore) -> Repository:
+        """Return this repository as another view of its files shows it."""
+        other = Repository(files, self.ident, self._data_key)
+        other._version_cache.update(self._version_cache)
+        return other
+
     # --- Versions
 
     def folder_of(self, volume: str) -> str:

@@ -45,7 +45,7 @@ from blockstore.codec.messages import (
     SnapshotRecord,
     VolumeView,
 )
-from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound
+from blockstore.errors import BlockStoreError, ConnectionLost, Corrupt, InvalidRequest, NotFound
 from blockstore.ids import VolumeId
 from blockstore.s3_client.store import BucketStore
 from blockstore.schedules.retention import Rules, remaining
@@ -128,6 +128,31 @@ def back_up(
 
     In a repository with Object Lock, the run ends by extending the locks. A failure to do so is a notice.
     """
+    failure: BlockStoreError | None = None
+    try:
+        yield from _run_passes(store, repository, names, credentials, begin, is_alone, on_notice)
+    except BlockStoreError as error:  # The existing backups need their locks all the more.
+        failure = error
+    if not isinstance(failure, ConnectionLost):
+        locks = extend_locks(repository, on_extended)
+        report_locks(store, repository, locks)
+        if locks.problem:
+            on_notice(f"warning: {locks.problem}")
+        elif locks.until or locks.is_unknown:
+            on_locked(locks)
+    if failure is not None:
+        raise failure
+
+
+def _run_passes(
+    store: BackupSource,
+    repository: Repository,
+    names: Sequence[str],
+    credentials: Callable[[], Iterable[SavedCredential]],
+    begin: Callable[[str], OnProgress],
+    is_alone: bool,
+    on_notice: Callable[[str], None],
+) -> Iterator[tuple[str, BackupResult | BlockStoreError]]:
     damaged_at_start = damaged = set(repository.damaged_packs())
     for n_passes in range(1, PASSES_MAX + 1):
         completed: set[str] = set()
@@ -148,12 +173,6 @@ def back_up(
             f"The repository contains damaged data for {', '.join(repairable)}. Running the backup again to "
             "replace that data."
         )
-    locks = extend_locks(repository, on_extended)
-    report_locks(store, repository, locks)
-    if locks.problem:
-        on_notice(f"warning: {locks.problem}")
-    elif locks.until:
-        on_locked(locks)
     if damaged:
         yield from _report_damage(store, repository, damaged, damaged - damaged_at_start)
 

@@ -20,6 +20,7 @@ import tempfile
 from collections.abc import Callable, Iterable, Mapping, Set
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import islice
 from typing import IO, Any, Literal, NamedTuple, Protocol
 
 from blockstore.codec.checksum import crc32c
@@ -35,6 +36,7 @@ from blockstore.ids import MiB
 from blockstore.models.bucket import ObjectInfo, crc_of_etag, key_of
 from blockstore.models.s3_metadata import IMPORT, s3_etag, with_etag
 from blockstore.s3_client.connection import S3Connection
+from blockstore.s3_client.errors import is_authentication_error
 from blockstore.s3_client.listing import S3ListEntry
 from blockstore.s3_client.reader import BucketReader, ObjectHeaders
 from blockstore.s3_client.versions import fetch_lock_configuration, fetch_versioning_status, list_versions
@@ -42,6 +44,8 @@ from blockstore.s3_client.versions import fetch_lock_configuration, fetch_versio
 CONCURRENCY = 8
 PIECE_BYTES = 16 * MiB
 MTIME = "mtime"
+COUNTED_MAX = 10_000
+"""The number at which an import stops counting the versions that it omits."""
 
 _MD5 = re.compile("[0-9a-f]{32}")
 """The ETag format of an object that was not uploaded with a multipart upload."""
@@ -93,7 +97,8 @@ def fetch_omitted_history(source: BucketReader) -> tuple[int | None, bool | None
         if not fetch_versioning_status(s3):
             return 0, False
     with suppress(BlockStoreError):
-        n_versions = sum(each.is_marker or not each.is_latest for each in list_versions(s3, source.prefix))
+        omitted = (1 for each in list_versions(s3, source.prefix) if each.is_marker or not each.is_latest)
+        n_versions = sum(islice(omitted, COUNTED_MAX))
     with suppress(BlockStoreError):
         has_lock = fetch_lock_configuration(s3) is not None
     return n_versions, has_lock
@@ -247,6 +252,8 @@ def _fetch(
         try:
             piece = source.read(entry.key, start, min(PIECE_BYTES, entry.size - start), entry.version)
         except PermissionDenied as error:  # The object is archived or has its own key. Skip only this one.
+            if entry.version and is_authentication_error(error):  # A history cannot be completed later.
+                raise
             raise InvalidRequest(str(error)) from error
         headers = headers or piece.headers
         if (piece.headers.size, piece.headers.etag) != (entry.size, headers.etag):

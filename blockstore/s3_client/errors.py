@@ -140,6 +140,16 @@ def translate_s3_error(url: str, name: str, error: Exception) -> BlockStoreError
     return _add_retry_hint(ConnectionLost(f"{url} did not respond to the request for {subject}: {message}."))
 
 
+def find_error_code(error: BlockStoreError) -> str:
+    """Return the S3 error code behind a result of `translate_s3_error`, or ""."""
+    return parse_error_response(error.__cause__).code if isinstance(error.__cause__, Exception) else ""
+
+
+def is_authentication_error(error: BlockStoreError) -> bool:
+    """Return True if every other request with these credentials would fail too."""
+    return find_error_code(error) in _DENIED.keys() - {"InvalidObjectState"}
+
+
 def is_permanent(response: S3ErrorResponse) -> bool:
     """Return True if the request itself was rejected, so that retrying cannot help."""
     if response.code in _RETRYABLE_CODES or response.status in {408, 409, 425, 429}:

@@ -2,45 +2,47 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NoReturn
 
-from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, PermissionDenied
+from blockstore.errors import BlockStoreError, NotFound, PermissionDenied
 from blockstore.runtime.interfaces import Buffer
 from blockstore.runtime.object_store import ObjectStore, StoredFile
 from blockstore.s3_client.connection import S3Connection
 from blockstore.s3_client.listing import S3ListEntry
 from blockstore.s3_client.store import PROBE, BucketStore
-from blockstore.s3_client.versions import fetch_histories, fetch_versioning_status, list_versions
+from blockstore.s3_client.versions import S3Version, fetch_versioning_status, list_versions
 
 
 class EarlierStore:
     """The read-only state of a store at the Unix time `time`, by the server's clock.
 
-    The files in the folders `immutable` never get other content. They are read from their oldest version, so
-    an overwrite or a deletion before that time does no harm either.
+    The files in the folders `immutable` never get other content. They are read from their oldest version,
+    even if they were overwritten or deleted before that time. Those in `undeleted` are then also listed.
     """
 
-    def __init__(self, s3: S3Connection, time: float, immutable: Collection[str]) -> None:
+    def __init__(
+        self,
+        s3: S3Connection,
+        histories: Mapping[str, Sequence[S3Version]],
+        time: float,
+        immutable: Collection[str],
+        undeleted: Collection[str],
+    ) -> None:
         self._s3, self._time = s3, time
         self._readable: dict[str, S3ListEntry] = {}
         self._listed: list[StoredFile] = []
-        histories = fetch_histories(s3, s3.root)
-        if histories and all(
-            each.entry.version == "null" for versions in histories.values() for each in versions
-        ):
-            raise InvalidRequest(f"{s3.url} keeps no versions, so it has no earlier state.")
         for key, versions in histories.items():
             name = key.removeprefix(s3.root)
             earlier = [version for version in versions if version.entry.modified <= time]
             entries = [version.entry for version in earlier if not version.is_marker]
-            if not entries or name == PROBE or not all(name.split("/")):
+            if not entries or not is_file_name(name):
                 continue
-            is_immutable = name.partition("/")[0] in immutable
-            entry = entries[-1 if is_immutable else 0]
-            if is_immutable or not earlier[0].is_marker:
+            folder, exists = name.partition("/")[0], not earlier[0].is_marker
+            entry = entries[-1 if folder in immutable else 0]
+            if exists or folder in immutable:
                 self._readable[name] = entry
-            if not earlier[0].is_marker:
+            if exists or folder in undeleted:
                 self._listed.append(StoredFile(name, entry.size, entry.modified))
 
     def __str__(self) -> str:
@@ -79,6 +81,11 @@ class EarlierStore:
 
     def _refuse(self) -> NoReturn:
         raise PermissionDenied(f"An earlier state of {self} is read-only.")
+
+
+def is_file_name(name: str) -> bool:
+    """Return False for the probe, and for a key that no `ObjectStore` can have written."""
+    return name != PROBE and name.isprintable() and {"", ".", ".."}.isdisjoint(name.split("/"))
 
 
 def keeps_deleted(files: ObjectStore) -> bool:

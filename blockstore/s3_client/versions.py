@@ -14,7 +14,7 @@ from xml.etree import ElementTree
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, Unavailable
 from blockstore.s3_client import listing
 from blockstore.s3_client.connection import S3Connection
-from blockstore.s3_client.errors import parse_error_response
+from blockstore.s3_client.errors import find_error_code
 from blockstore.s3_client.listing import S3ListEntry, fetch_page, format_url, parse_entry, try_fetch_document
 
 MODES = ("GOVERNANCE", "COMPLIANCE")
@@ -157,7 +157,7 @@ def _fetch_lock(s3: S3Connection, entry: S3ListEntry, resource: str, noun: str) 
             s3, entry.key, {resource: "", "versionId": entry.version}, f"{noun} of {entry.key}"
         )
     except BlockStoreError as error:
-        code = parse_error_response(error.__cause__).code if isinstance(error.__cause__, Exception) else ""
+        code = find_error_code(error)
         if code not in ("NoSuchObjectLockConfiguration", "ObjectLockConfigurationNotFoundError"):
             raise
         return None

@@ -34,6 +34,19 @@ from blockstore.runtime.interfaces import Buffer
 _SNAPSHOTS = ("history-loaded", "history-detached")
 """The names under which the two transfers are published. Both snapshots are deleted before the load ends."""
 
+_LINEAGE_PREFIX, _LINEAGE_BITS = 0x1A57, 48
+"""The lineage of a load consists of this prefix and that many bits of a hash."""
+
+
+class UnfinishedLoad(PreconditionFailed):
+    """Another restore or import has begun to fill the bucket. Nothing was changed."""
+
+    wire_name = "PreconditionFailed"
+    next_step = (
+        "Repeat the command that created it, with the same source and options. Otherwise delete the bucket, "
+        "or choose another name."
+    )
+
 
 class HistoryRefused(InvalidRequest):
     """The bucket cannot receive a history, but would accept ordinary writes. Nothing was changed."""
@@ -47,8 +60,12 @@ class HistoryLoader:
     def __init__(self, volume: BackupVolume, source: str) -> None:
         """Make an empty bucket read-only, or find the interrupted load of the same `source`."""
         self._volume = volume
-        self._lineage = 1 + (int.from_bytes(hashlib.sha256(source.encode()).digest()[:8]) >> 3)
+        digest = hashlib.sha256(source.encode()).digest()[: _LINEAGE_BITS // 8]
+        self._lineage = _LINEAGE_PREFIX << _LINEAGE_BITS | int.from_bytes(digest)
         self._role = volume.run(self._follow)
+        setting = volume.run(partial(fetch_versioning, timeout=REQUEST_SECONDS))
+        self.is_locked = setting is not None and setting.is_locked
+        """Whether an earlier attempt has set the lock, which it does after its last write."""
 
     async def _follow(self, session: VolumeSession) -> RoleState:
         role = await volume_roles.fetch_role(session, REQUEST_SECONDS)
@@ -72,7 +89,7 @@ class HistoryLoader:
     @property
     def is_written(self) -> bool:
         """Whether an earlier attempt has written everything, so that only `finish` remains."""
-        return self._role.published > NOTHING_PUBLISHED
+        return self.is_locked or self._role.published > NOTHING_PUBLISHED
 
     @property
     def until(self) -> int:
@@ -121,7 +138,7 @@ class HistoryLoader:
 
     def hide(self, name: bytes, created: float) -> None:
         """Give a name whose current version is lost a delete marker, with the otherwise unused ID `until`."""
-        meta = encode_version(b"", Stamp(self.until, created, is_marker=True))
+        meta = encode_version(b"", Stamp(self.until, created, is_marker=True), self.until)
         self.change([KeyWrite(name, None, 0, 0, ANY), KeyWrite(marker_slot(name), meta, 0, 0, ANY)], ())
 
     async def _commit(
@@ -139,6 +156,7 @@ class HistoryLoader:
                 assert current is not None, "`begin` enables versioning"
                 value = encode_versioning(replace(setting, origin=current.origin, is_deleting=False))
                 await change_setting(session, VERSIONING_SETTING, value, REQUEST_SECONDS)
+            if self._role.published == NOTHING_PUBLISHED:
                 await volume_roles.publish(session, self.until, _SNAPSHOTS[0], 0.0, REQUEST_SECONDS)
             role = await volume_roles.begin_forced_promotion(session, REQUEST_SECONDS)
             if role.published < role.until:
@@ -153,19 +171,13 @@ class HistoryLoader:
 
 
 def check_not_loading(name: str, role: RoleState) -> None:
-    """Raise `PreconditionFailed` if the bucket is in the middle of a first copy."""
-    if role.published == NOTHING_PUBLISHED:
-        error = PreconditionFailed(f"Bucket {name!r} is an unfinished restore, import or mirror.")
-        error.next_step = (
-            "Repeat the command that created it, with the same source and options. Otherwise delete the "
-            "bucket, or choose another name."
-        )
-        raise error
+    if role.role == MIRROR and role.lineage >> _LINEAGE_BITS == _LINEAGE_PREFIX:
+        raise UnfinishedLoad(f"Bucket {name!r} is an unfinished restore or import.")
 
 
-def encode_version(meta: bytes, stamp: Stamp) -> bytes:
+def encode_version(meta: bytes, stamp: Stamp, sequence: int) -> bytes:
     """Return the metadata with which a loader writes a new version."""
-    return encode(CompanionMeta(meta, encode_stamp(stamp), stamp.id))
+    return encode(CompanionMeta(meta, encode_stamp(stamp), sequence))
 
 
 def _to_step(write: KeyWrite) -> Step:

@@ -67,10 +67,8 @@ class HistoryRestore:
             HistoryRefused: The bucket or the credential does not allow it. Nothing was changed.
         """
         loader, damaged = HistoryLoader(volume, self._source), list[tuple[bytes, BlockStoreError]]()
-        if loader.is_written:
-            lost = Corrupt("Its backup", "an earlier attempt could not read it")
-            damaged += [(key, lost) for key in self.fetch_missing(volume)]
-        else:
+        was_written = loader.is_written
+        if not was_written:
             until = self.companion.sequence + 1
             loader.begin(until, min(self.setting.origin, until))
             _, damaged = apply_restore(
@@ -83,6 +81,9 @@ class HistoryRestore:
                 if is_current_object(key):
                     loader.hide(key, self.companion.taken)
         loader.finish(self.setting)
+        if was_written:
+            lost = Corrupt("Its backup", "an earlier attempt could not read it")
+            damaged += [(key, lost) for key in self.fetch_missing(volume)]
         return damaged
 
     def fetch_missing(self, volume: BackupVolume) -> Iterator[bytes]:

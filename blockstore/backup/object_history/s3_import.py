@@ -11,9 +11,11 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from itertools import accumulate
+from itertools import accumulate, chain
 from random import SystemRandom
 from typing import BinaryIO, NamedTuple, cast
+
+from msgspec.structs import replace
 
 from blockstore import config
 from blockstore.backup.object_history.loader import HistoryLoader, encode_version
@@ -30,6 +32,7 @@ from blockstore.codec.versions import (
     VersioningSetting,
     is_head,
     marker_slot,
+    null_slot,
     version_key,
 )
 from blockstore.codec.wire.role_messages import NOTHING_PUBLISHED
@@ -65,6 +68,7 @@ class _PlannedVersion(NamedTuple):
     key: bytes
     stamp: Stamp
     entry: S3ListEntry
+    sequence: int  # The ID of the next version, or its own if it is current.
 
 
 class HistoryImport:
@@ -99,7 +103,14 @@ class HistoryImport:
     ) -> bool:
         """Fill an empty bucket, or resume that. Return False if it stays unfinished because of `skipped`."""
         loader = HistoryLoader(volume, self._name)
-        if not loader.is_written:
+        if loader.is_written:
+            self.setting, written = replace(self.setting, is_locked=loader.is_locked), _fetch_written(loader)
+            for entry, is_marker, _ in chain.from_iterable(self._histories.values()):
+                if not is_marker and _identify(self._source, entry) not in written:
+                    self.skipped[_describe(entry)] = (
+                        "An earlier attempt has completed the history without it."
+                    )
+        else:
             start = (
                 choose_skip_target(0, SystemRandom()) if loader.until == NOTHING_PUBLISHED else loader.until
             )
@@ -122,18 +133,14 @@ class HistoryImport:
         self, loader: HistoryLoader, plan: Sequence[_PlannedVersion], on_progress: Callable[[int, int], None]
     ) -> list[bytes]:
         """Write the versions, and return the names whose current one is unreadable."""
-        earlier: dict[tuple[str, str], Entry] = {}
-        for entry in loader.list_written():
-            if meta := decode_companion_meta(entry.meta).meta:
-                metadata = decode_meta(meta)[1]
-                earlier.setdefault((metadata[IMPORT].partition("/")[0], metadata[IMPORT_ID]), entry)
+        earlier = _fetch_written(loader)
         lost_heads: list[bytes] = []
 
         def write(version: _PlannedVersion) -> None:
             entry = version.entry
-            written = earlier.get((import_mark(self._source, entry, 0).partition("/")[0], entry.version))
+            written = earlier.get(_identify(self._source, entry))
             if reason := self._try_write(loader, version, written):
-                self.skipped[f"{entry.key} (version {entry.version})"] = reason
+                self.skipped[_describe(entry)] = reason
                 lost_heads.extend([version.key] if is_head(version.key) else [])
             else:
                 on_progress(1, entry.size)
@@ -155,9 +162,9 @@ class HistoryImport:
 
     def _try_write(self, loader: HistoryLoader, version: _PlannedVersion, written: Entry | None) -> str:
         """Write one version, or return why the source cannot supply it. Errors of the store propagate."""
-        key, stamp, entry = version
+        key, stamp, entry, sequence = version
         if stamp.is_marker:
-            loader.change([KeyWrite(key, encode_version(b"", stamp), 0, 0, ANY)], ())
+            loader.change([KeyWrite(key, encode_version(b"", stamp, sequence), 0, 0, ANY)], ())
             return ""
         with tempfile.SpooledTemporaryFile(PIECE_BYTES) as file:
             try:
@@ -169,7 +176,7 @@ class HistoryImport:
                     meta, crc = decode_companion_meta(written.meta).meta, written.crc
             except (InvalidRequest, Corrupt, NotFound) as error:
                 return str(error)
-            meta = encode_version(meta, stamp)
+            meta = encode_version(meta, stamp, sequence)
             write = KeyWrite(key, meta, entry.size, crc, ANY)
             if written is not None:
                 loader.copy(written, key, meta)
@@ -198,9 +205,30 @@ def _plan(histories: Mapping[bytes, Sequence[S3Version]], first_id: int) -> Iter
     ids = {(name, index): number for number, (_, name, index) in enumerate(order, first_id)}
     for name, versions in histories.items():
         for index, version in enumerate(versions):
-            stamp = Stamp(ids[name, index], max(1.0, version.entry.modified), is_marker=version.is_marker)
+            entry, sequence = version.entry, ids.get((name, index + 1), ids[name, index])
+            stamp = Stamp(
+                ids[name, index], max(1.0, entry.modified), entry.version == "null", version.is_marker
+            )
             if index + 1 < len(versions):
-                key = version_key(name, stamp.id, ids[name, index + 1])
+                key = null_slot(name) if stamp.is_null else version_key(name, stamp.id, sequence)
             else:
                 key = marker_slot(name) if version.is_marker else name
-            yield _PlannedVersion(key, stamp, version.entry)
+            yield _PlannedVersion(key, stamp, entry, sequence)
+
+
+def _fetch_written(loader: HistoryLoader) -> dict[tuple[str, str], Entry]:
+    """Return the values of earlier attempts by their identity at the source, preferably under hidden keys."""
+    written: dict[tuple[str, str], Entry] = {}
+    for entry in loader.list_written():
+        if meta := decode_companion_meta(entry.meta).meta:
+            metadata = decode_meta(meta)[1]
+            written.setdefault((metadata[IMPORT].partition("/")[0], metadata[IMPORT_ID]), entry)
+    return written
+
+
+def _identify(source: BucketReader, entry: S3ListEntry) -> tuple[str, str]:
+    return import_mark(source, entry, 0).partition("/")[0], entry.version
+
+
+def _describe(entry: S3ListEntry) -> str:
+    return f"{entry.key} (version {entry.version})"

@@ -160,6 +160,11 @@ def plan_rebuild(repository: Repository, until: float = math.inf, cluster: str =
             for name, entry in own.items()
         }
     )
+    for name, history in own.items():
+        if saved := [
+            each for _, each in files if each.companion_of == name and each.cluster in history.clusters
+        ]:
+            heir.follows[companion_name(name)] = predecessors_after(history.clusters, saved)
     if lineage.sets:
         heir.follows[""] = predecessors_after(lineage.clusters, lineage.sets)
     plan = RebuildPlan(sets[-1] if sets else VersionSet(0.0, (), ()), heir, damaged)

@@ -260,6 +260,8 @@ class LockRecord(msgspec.Struct, frozen=True):
 
     mode: str
     dates: dict[bytes, int]  # Unix times, by a hash of the file's name and S3 version ID.
+    expected_mode: str  # The strongest default retention since the operator last accepted one.
+    expected_days: int
 
 
 class PruneMark(msgspec.Struct, frozen=True):

@@ -149,6 +149,11 @@ class VersionRestore:
                 f"Versioning {'was' if survey.precedes_versioning else 'may have been'} enabled after "
                 "that time. Objects that were deleted or renamed before it was enabled have left no trace."
             )
+        if survey.time < (await session.fetch_view(timeout)).created:
+            self._warnings.append(
+                "The bucket was copied from another one after that time. Versions that had expired there "
+                "may have left no trace."
+            )
 
     async def _check_changes(self, *, only_missing: bool) -> bool:
         """Return True if anything must change. Raise `QuotaExceeded` unless all changes fit."""

@@ -19,18 +19,21 @@ from blockstore_cli.timestamps import format_timestamp
     "extend-locks", cls=LocalCommand, epilog=example("blockstore backup extend-locks s3://vault/cold")
 )
 @click.argument("repository", metavar="REPOSITORY")
+@click.option(
+    "--accept-default", is_flag=True, help="Stop warning that the default retention was weakened or removed."
+)
 @key_option
-def extend(repository: str, key_file: Path | None) -> None:
+def extend(repository: str, accept_default: bool, key_file: Path | None) -> None:
     """Extend the S3 Object Lock retentions of a repository.
 
     Every backup run does this. Run the command regularly for a repository that gets no backups, such as an
     exported copy or one with only archives.
     """
-    result = _extend(unlock_repository(repository, key_file))
+    result = _extend(unlock_repository(repository, key_file), accepts_default=accept_default)
     if result.problem:
         print_result({"problem": result.problem}, result.problem)
         click.get_current_context().exit(PermissionDenied.exit_code)
-    if not result.until:
+    if result.is_unknown or not (result.until or accept_default):
         raise InvalidRequest(
             f"{repository} is not in an S3 bucket with a default retention that this access key can read."
         )
@@ -47,14 +50,17 @@ def extend_and_report(files: Repository) -> None:
 
 
 def describe_locks(result: LockResult) -> str:
+    if not result.until:
+        reason = "access key may not read the bucket's" if result.is_unknown else "bucket has no"
+        return f"No locks were extended, because the {reason} default retention."
     return (
         f"The newest and the held backups are locked in {result.mode} mode until at least "
         f"{format_timestamp(result.until)} ({result.n_extended:,} locks extended)."
     )
 
 
-def _extend(files: Repository) -> LockResult:
+def _extend(files: Repository, *, accepts_default: bool = False) -> LockResult:
     progress = ProgressLine("locked", 0, 0)
-    result = extend_locks(files, progress.advance)
+    result = extend_locks(files, progress.advance, accepts_default=accepts_default)
     progress.end()
     return result

@@ -13,6 +13,7 @@ import click
 from blockstore.api.blocking import Store
 from blockstore.api.internal import bridge_of
 from blockstore.backup.histories import VersionFile
+from blockstore.backup.object_history.loader import UnfinishedLoad
 from blockstore.backup.rebuild.plan import RebuildPlan, plan_rebuild
 from blockstore.backup.rebuild.redundancy import suggest_safer_policy
 from blockstore.backup.rebuild.run import VolumeRebuilder, record_successor, restore_snapshot_schedules
@@ -281,6 +282,9 @@ def _restore_volume(
             restore_tree(files, selected, "", f"{name}:", False, yes)
         else:
             restore_device(files, selected, f"{name}:", False, yes, force)
+    except UnfinishedLoad as error:
+        print_notice(f"{error} {error.next_step}")
+        return False
     except click.exceptions.Exit:  # The damaged values have already been reported.
         return False
     return True

@@ -14,6 +14,7 @@ from blockstore.backup.object_history.restore import PERMANENT_ERRORS, HistoryRe
 from blockstore.backup.repository import Repository
 from blockstore.backup.restore.settings import restore_quota, restore_rules, restore_versioning
 from blockstore.backup.restore.target import create_volume, fetch_volume
+from blockstore.backup.volume_settings import RULES, fetch_volume_settings
 from blockstore.errors import Corrupt
 from blockstore.formatting import escape_name
 from blockstore_cli.output import ProgressLine, confirm, print_notice, print_result
@@ -53,6 +54,8 @@ def restore_history(history: HistoryRestore, selected: VersionFile, bucket: str)
         progress = ProgressLine("restored", history.companion.n_keys, history.companion.n_bytes)
         damaged = history.run(volume, progress.advance)
         progress.end()
+        if RULES not in fetch_volume_settings(volume):  # They show which versions may have expired.
+            restore_rules(volume, selected, print_notice)
         restore_quota(volume, selected, print_notice, is_new=is_new)
     for key, error in damaged:
         print_notice(f"not restored: {escape_name(name_object_key(key))}: {error}")

@@ -10,7 +10,7 @@ from blockstore.api.internal import bridge_of
 from blockstore.errors import Corrupt, InvalidRequest
 from blockstore.formatting import escape_name
 from blockstore.gateway.objects.permissions import SNAPSHOT_FOLDER
-from blockstore.objects.s3_import import fetch_omitted_history, import_objects, open_source
+from blockstore.objects.s3_import import COUNTED_MAX, fetch_omitted_history, import_objects, open_source
 from blockstore.sync.bucket_prefix import as_folder
 from blockstore_cli.address import ObjectAddress, parse_writable_address
 from blockstore_cli.files.version_output import without_locks_option
@@ -122,6 +122,7 @@ def _describe_omitted(n_versions: int | None, has_lock: bool | None) -> str:
     parts = []
     if n_versions != 0:
         count = "the source does not say how many" if n_versions is None else f"{n_versions:,}"
+        count += " or more" * (n_versions == COUNTED_MAX)
         parts.append(f"noncurrent versions and delete markers ({count})")
     if has_lock is not False:
         parts.append("retentions and legal holds" if has_lock else "any retentions and legal holds")

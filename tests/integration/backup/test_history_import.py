@@ -6,13 +6,15 @@ import random
 
 import blockstore
 from blockstore.backup.object_history import s3_import
-from blockstore.errors import InvalidRequest
+from blockstore.client import volume_roles
+from blockstore.errors import InvalidRequest, Unavailable
 from blockstore.s3_client import listing
+from tests.integration.backup.test_object_history import failing
 from tests.support.backup.locked_servers import on_both_servers, vault
 from tests.support.backup.own_store import select_store, store
 from tests.support.command_line import command
 from tests.support.object_history import read_history, read_objects
-from tests.support.s3.versions import in_days
+from tests.support.s3.versions import BucketClient, in_days
 
 __all__ = ["command", "select_store", "store", "vault"]
 
@@ -84,3 +86,17 @@ def test_unfinished_import_follows_its_source_without_reading_twice(command, sto
         ("d", b"d"),
     ]
     assert len(read) == len(set(read)) == 6
+
+
+def test_import_that_was_interrupted_after_locking_finishes(command, store, vault):
+    source = BucketClient(vault.s3, "source")
+    source.create_bucket()
+    source.put("a", b"null")
+    source.set_status().set_lock(Mode="COMPLIANCE", Days=1).put("a")
+    line = ("import", "s3://source", *IMPORT[2:])
+    with failing(volume_roles, "publish", 0, Unavailable("The link is down.")):
+        command(*line, code=Unavailable.exit_code)
+    source.put("later")
+    assert command(*line, "--json", code=74).json()["left_out"] == 1
+    assert read_values(store.bucket("copy")) == [("a", b"1"), ("a", b"null")]
+    assert store.bucket("copy").get("a", version="null") == b"null"

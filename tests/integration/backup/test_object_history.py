@@ -212,7 +212,7 @@ def test_interrupted_restore_resumes_at_every_step(command, store, bucket, repos
         line = ("backup", "restore", repository, "docs:", f"copy-{number}:", "--yes")
         with failing(owner, method, n_calls, Unavailable("The link is down.")):
             command(*line, "--history", code=Unavailable.exit_code)
-        if method == "write_mirrored":
+        if n_calls in (1, 5):
             command(*line, code=PreconditionFailed.exit_code)
             command(*line, "--history", "--without-locks", code=PreconditionFailed.exit_code)
         command(*line, "--history")
@@ -296,6 +296,9 @@ def test_release_0_4_0_verifies_prunes_and_rebuilds(command, store, bucket, repo
         program = [*released("198fc47d"), sys.executable, "-m", "blockstore_cli.main", "backup"]
         subprocess.run([*program, *line], check=True, capture_output=True)
 
+    with harness.gateway(repository.parent / "store") as port:
+        s3 = BucketClient(harness.client(port, store.create_access_key("key", "write")), "docs")
+        s3.put_public_access_block(PublicAccessBlockConfiguration={"BlockPublicPolicy": True})
     held, history = command("backup", "run", repository, "--json").json()["version"], read_history(bucket)
     command("backup", "hold", repository, held)
     for value in (b"second", b"third"):

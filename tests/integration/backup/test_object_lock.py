@@ -150,8 +150,14 @@ def test_status_warns_while_the_protection_fails(command, store, vault, wall, mo
         patch.setattr(object_lock, "put_retention", deny)
         back_up(warns=True)
     back_up(warns=False)
-    vault.set_lock()
+    for weaker in ({"Mode": "COMPLIANCE", "Days": 1}, {}):
+        vault.set_lock(**weaker)
+        back_up(warns=True)
+    for record in vault.list_objects_v2(Prefix="our backups/locks/")["Contents"]:
+        vault.delete_object(Key=record["Key"])
     back_up(warns=True)
+    command("backup", "extend-locks", REPOSITORY, "--accept-default")
+    back_up(warns=False)
 
     vault.set_lock(Mode="COMPLIANCE", Days=20)
     [pack] = (each for each in list_versions(vault) if "/packs/" in each["Key"])
@@ -166,6 +172,34 @@ def test_status_warns_while_the_protection_fails(command, store, vault, wall, mo
         ).out
         == "precious"
     )
+
+
+def test_hidden_files_of_a_held_backup_stay_locked_and_are_exported(
+    command, store, vault, wall, tmp_path, monkeypatch
+):
+    with blockstore.open(tmp_path / "vault") as remote:
+        key = remote.create_access_key("limited", "edit")
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", key.name)
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", key.secret)
+    vault.set_lock(Mode="COMPLIANCE", Days=1)
+    command("backup", "init", REPOSITORY)
+    store.create_bucket("docs").put("x", b"precious")
+    command("backup", "hold", REPOSITORY, command("backup", "run", REPOSITORY, "--json").json()["version"])
+    files = {
+        each["Key"].split("/")[1]: {"Key": each["Key"], "VersionId": each["VersionId"]}
+        for each in list_versions(vault)
+    }
+    vault.delete_object(Key=files["packs"]["Key"])
+    for folder in ("versions", "listings"):
+        vault.put(files[folder]["Key"], b"encrypted")
+    time = wall.mark().isoformat()
+    vault.delete_object(Key=files["versions"]["Key"])
+    vault.set_lock(Mode="COMPLIANCE", Days=9)
+    command("backup", "extend-locks", REPOSITORY, code=PermissionDenied.exit_code)
+    for folder in ("versions", "listings", "packs"):
+        assert vault.get_object_retention(**files[folder])["Retention"]["RetainUntilDate"] > in_days(9)
+    command("backup", "export", REPOSITORY, "--repository-at", time, "--to", tmp_path / "copy")
+    assert command("backup", "restore", tmp_path / "copy", "docs:x", "-").out == "precious"
 
 
 def test_prune_reports_that_a_versioned_bucket_frees_nothing(command, store, vault):

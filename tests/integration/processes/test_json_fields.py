@@ -25,7 +25,7 @@ RESTORED = {"snapshot", "added", "changed", "removed", "safety"}
 SNAPSHOT = {"name", "sequence", "created", "held", "size_bytes"}
 BACKED_UP = {
     "bucket", "version", "objects", "bytes", "changed", "reread", "read_bytes", "stored_bytes", "seconds",
-    "omitted_versions", "omitted_locks",
+    "omitted_versions", "omitted_locks", "noncurrent_versions",
     "unread",
 }  # fmt: skip
 
@@ -54,7 +54,10 @@ LINES: list[tuple[str, set[str]]] = [
     ("backup drill {file}.d b", {"name", "version", "values", "wrong"}),
     ("backup export {file}.d --to {file}.e", {"files", "bytes"}),
     ("backup import {file}.d --from {file}.e", {"files", "bytes"}),
-    ("backup prune {file}.d --keep last=1 --yes", {"dropped", "deleted", "marked_bytes", "freed_bytes"}),
+    (
+        "backup prune {file}.d --keep last=1 --yes",
+        {"dropped", "deleted", "marked_bytes", "freed_bytes", "retained_bytes"},
+    ),
     ("snapshot create b one", {"bucket", "name", "sequence", "created", "held"}),
     ("snapshot list b", {"bucket", "snapshots"}),
     ("snapshot hold b one", {"bucket", "name", "held"}),
