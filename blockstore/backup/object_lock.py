@@ -208,9 +208,10 @@ class _LockExtension:
             )
         problems = self._problems[:1]
         if self._changed:
+            count = format_count(len(self._changed), "deleted or changed file")
             problems.append(
-                f"Backups in {self._s3.url} need {format_count(len(self._changed), 'deleted or changed file')}"
-                f", such as {min(self._changed)}. Run `blockstore backup verify`."
+                f"Backups in {self._s3.url} need {count}, such as {min(self._changed)}. "
+                "Run `blockstore backup verify`."
             )
         return LockResult(self._mode, self._now + self._period, len(due), " ".join(problems))
 
