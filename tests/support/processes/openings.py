@@ -16,6 +16,7 @@ import sys
 import tempfile
 import time
 import traceback
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from statistics import median
@@ -72,7 +73,11 @@ def run_one(directory: Path, number: int) -> float:
 
 
 def taken_bytes(directory: Path) -> int:
-    return sum(path.stat().st_blocks * 512 for path in directory.rglob("*") if path.is_file())
+    n_bytes = 0
+    for path in directory.rglob("*"):
+        with suppress(FileNotFoundError):  # An open store renames the files that it has prepared.
+            n_bytes += path.stat().st_blocks * 512 if path.is_file() else 0
+    return n_bytes
 
 
 def run(directory: Path, n: int | None, until: float) -> ReopenResult:
