@@ -305,7 +305,7 @@ def _suggest_versions(bucket: blockstore.Bucket, at: SnapshotSelector, words: Se
     try:
         snapshot = bucket.at(at)
     except NotFound as error:
-        error.next_step = f"The bucket keeps versions, so it needs no snapshot. Run:\n  {command}"
+        error.next_step = f"The bucket keeps versions, so pass --version or --deleted, or run:\n  {command}"
         raise
     print_notice(
         f"This time selects snapshot @{snapshot.name} of {format_timestamp(snapshot.created)}. {advice}"

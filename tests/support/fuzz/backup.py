@@ -7,10 +7,12 @@ from collections.abc import Callable
 from blockstore.codec.files.backup_file import (
     ArchivedSnapshot,
     ArchiveManifest,
+    CompanionMeta,
     ListingBlock,
     ListingDirectory,
     ListingEntry,
     ListingRef,
+    LockRecord,
     PackRange,
     PackRef,
     PredecessorCluster,
@@ -20,10 +22,12 @@ from blockstore.codec.files.backup_file import (
     VersionRecord,
     VersionSet,
     decode_archive_manifest,
+    decode_companion_meta,
     decode_digests,
     decode_directory,
     decode_end,
     decode_items,
+    decode_lock_record,
     decode_mark,
     decode_set,
     decode_successor,
@@ -102,6 +106,11 @@ BACKUP = {
                 )
             )
         ],
+    ),
+    "backup-companion": FuzzTarget(decode_companion_meta, [encode(CompanionMeta(b"meta", bytes(28), 7))]),
+    "backup-locks": FuzzTarget(
+        _with_label(decode_lock_record),
+        [encode(LockRecord("COMPLIANCE", {DIGEST[:12]: 9}, "COMPLIANCE", 30))],
     ),
     "backup-prints": FuzzTarget(_with_label(decode_fingerprints), [encode(FingerprintTable((PACK,), SEED))]),
     "backup-packs": FuzzTarget(_with_label(decode_digests), [encode([DIGEST, SEED])]),

@@ -23,6 +23,7 @@ from blockstore.codec.messages import (
     Fact,
     MirrorReport,
     NoteBackup,
+    NoteBackupLocks,
     RepairFacts,
     SetBackupSchedule,
     SetSchedule,
@@ -38,7 +39,7 @@ from blockstore.control.health.safety import NodeReport
 from blockstore.control.state.group_table import parity_of
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import backup_run_key, expiry_key, mirror_key, settings_base_key, site_key
-from blockstore.control.transactions.backups import note_backup, set_backup_schedule
+from blockstore.control.transactions.backups import note_backup, note_backup_locks, set_backup_schedule
 from blockstore.control.transactions.decommission import (
     DepartureChanges,
     change_node,
@@ -513,6 +514,31 @@ def test_sites_that_lack_a_volume_or_setting(code: str, detail: str) -> None:
     cluster.apply(draft.finish(cluster.requests.next()))
     (fact,) = checks_by_subject(assess_cluster(cluster, voters=ALL), code).values()
     assert (fact.severity, fact.subject, fact.what) == ("warning", "v", mentions("'berlin'", detail))
+
+
+def test_problems_with_backup_locks_are_bounded_and_end() -> None:
+    cluster = five_node_cluster()
+
+    def note(number: int, problem: str) -> None:
+        message = NoteBackupLocks(f"s3://{number}", problem, cluster.requests.next())
+        cluster.apply(note_backup_locks(cluster.views, message, float(number)))
+
+    def reported(day: int) -> set[str]:
+        seen = replace(observed(frozenset(map(NodeId, ALL)), {}, voters=ALL), wall=day * 86_400.0)
+        return {
+            fact.what
+            for fact in checks_by_subject(
+                assess_health(cluster.views, seen, parity_of), "backup-unlocked"
+            ).values()
+        }
+
+    note(1, "Access is denied.")
+    assert (reported(30), reported(40)) == ({"Access is denied."}, set())
+    note(1, "")
+    assert not reported(30)
+    for number in range(20):
+        note(number, "Access is denied.")
+    assert {record.reported for record in cluster.views.backup_lock_problems()} == set(range(4, 20))
 
 
 def test_backups_that_failed_or_are_late() -> None:

@@ -25,6 +25,8 @@ _FUZZED_ELSEWHERE = {
     "datasets/tree_index.py:scandir": "is a protocol method without a body",
     "sync/upload.py:scandir": "says that there is such a method",
     "sync/download.py:scandir": "says that there is such a method",
+    "timestamps.py:parse_one_time": "passes the text to parse_times",
+    "s3_client/listing.py:parse_entry": "reads the fields of an XML element that is already parsed",
     "files/find.py:_parse_newer": "passes the text to parse_times",
     "volumes/snapshot_commands.py:_parse_snapshots": "passes the arguments to parse_source",
     "volumes/snapshot_commands.py:_parse_one_snapshot": "passes the arguments to parse_source",

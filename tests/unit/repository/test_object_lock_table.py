@@ -39,7 +39,7 @@ CHANGES_NO_EXISTING_BUCKET = {
     "snapshot_block_devices snapshot_file_trees",
     "": "bench demo dev mount umount",
     "archive": "attach check",
-    "backup": "drill export hold import init list prune release verify",
+    "backup": "drill export extend-locks hold import init list prune release verify",
     "backup key": "add list remove",
     "block": "attach clone create detach diff discard flatten list read resize rollback set-policy "
     "show write",
