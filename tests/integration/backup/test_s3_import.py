@@ -97,7 +97,7 @@ def test_only_the_archived_object_is_skipped(proxy: S3Proxy, bring: Import) -> N
     proxy.rule = lambda request: archived if request.path.endswith("/cold") else rule(request)
     result = bring()
     assert (result.copied, list(result.left_out)) == (1, ["cold"])
-    assert "not valid for its storage class" in result.left_out["cold"]
+    assert "archive storage class" in result.left_out["cold"]
 
 
 def test_directory_markers_are_not_imported(proxy: S3Proxy, bucket: blockstore.Bucket, bring: Import) -> None:

@@ -156,21 +156,22 @@ def test_no_mirrored_write_replaces_or_hides_locked_bytes() -> None:
         await source.put("key", checksummed(1))
         await sync(source, mirror)
         session, [entry], forged = mirror._session, await list_entries(mirror), checksummed(2)
-        await volume_roles.begin_transfer(session, 5_000, T)
+        until = entry.sequence + 5_000
+        await volume_roles.begin_transfer(session, until, T)
         stamp, deletion = stamp_of(entry), (KeyMutation(b"key"), 0)
         with pytest.raises(PreconditionFailed):
-            await volume_roles.write_mirrored(session, 5_000, [deletion], T)
+            await volume_roles.write_mirrored(session, until, [deletion], T)
         for key, new in (
             (b"other", stamp),
-            (version_key(b"key", stamp.id + 1, 4_000), stamp),
-            (version_key(b"key", stamp.id, 4_000), stamp._replace(is_marker=True)),
+            (version_key(b"key", stamp.id + 1, until - 1), stamp),
+            (version_key(b"key", stamp.id, until - 1), stamp._replace(is_marker=True)),
         ):
             move = [(KeyMutation(key, source=b"key"), 0), deletion]
             with pytest.raises((ObjectLocked, InvalidRequest)):
-                await volume_roles.write_mirrored(session, 5_000, move, T, (), [encode_stamp(new), b""])
+                await volume_roles.write_mirrored(session, until, move, T, (), [encode_stamp(new), b""])
         mutation = KeyMutation(b"key", entry.meta, len(forged), crc32c(forged))
-        await volume_roles.write_mirrored(session, 5_000, [(mutation, 0)], T, [forged], [entry.stamp])
-        await volume_roles.publish(session, 5_000, "forged", 0.0, T)
+        await volume_roles.write_mirrored(session, until, [(mutation, 0)], T, [forged], [entry.stamp])
+        await volume_roles.publish(session, until, "forged", 0.0, T)
         assert await mirror.get("key") == checksummed(1)
 
     run_pair(script, {"INLINE_BYTES_MAX": 16_384})

@@ -6,10 +6,11 @@ failing.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable
 from typing import TYPE_CHECKING, Protocol
 
-from blockstore.codec.files.journal_record import EpochRecord, JournalRecord, MovedRecord
+from blockstore.codec.files.journal_record import EpochRecord, JournalRecord, MovedRecord, SkipRecord
 from blockstore.codec.files.run_file import Result, decode_version
 from blockstore.codec.messages import Extent, WriteResponse
 from blockstore.ids import ChunkId, DiskId, RequestId, VolumeId
@@ -49,6 +50,7 @@ class VolumeInvariants:
         self._claims: dict[tuple[VolumeId, int], str] = {}
         self._named: set[ChunkId] = set()
         self._applied: dict[VolumeId, list[tuple[JournalRecord, Result]]] = {}
+        self._sequences: dict[VolumeId, list[int]] = {}  # Those of `_applied`. A `SkipRecord` leaves a gap.
         self._n_named: dict[VolumeId, int] = {}  # Applied records in journals known to the control plane.
         self._before: dict[VolumeId, int] = {}  # Last sequence a clone inherited from its parent.
         self._states: dict[VolumeId, VolumeState] = {}  # State of the owner that applied last.
@@ -113,23 +115,26 @@ class VolumeInvariants:
         before = self._before.setdefault(state.volume, sequence - 1 if state.chunks.foreign else 0)
         self._states[state.volume] = state
         n_named = self._n_named.get(state.volume, 0)
-        if n_named < sequence - before <= len(applied) and applied[sequence - before - 1] != (record, result):
-            del applied[sequence - before - 1 :]
+        sequences = self._sequences.setdefault(state.volume, [])
+        index, outcome = bisect_left(sequences, sequence), (record, result)
+        is_replay = sequences[index : index + 1] == [sequence] and applied[index] == outcome
+        if n_named <= index and not is_replay:
+            del applied[index:], sequences[index:]
         if is_named:
-            self._n_named[state.volume] = max(n_named, sequence - before)
-        if sequence - before <= len(applied):
+            self._n_named[state.volume] = max(n_named, index + 1)
+        if index < len(applied):
             self.n_replayed += 1
-            if applied[sequence - before - 1] != (record, result):
+            if not is_replay:
                 raise InvariantViolation(
                     f"volume {state.volume}, sequence {sequence} was applied twice:\n"
-                    f"  first {applied[sequence - 1]}\n  then  {(record, result)}"
+                    f"  first {applied[index]}\n  then  {outcome}"
                 )
             return
-        if sequence != before + len(applied) + 1:
-            raise InvariantViolation(
-                f"volume {state.volume}: sequence {sequence} follows {before + len(applied)}"
-            )
-        applied.append((record, result))
+        last = sequences[-1] if sequences else before
+        if sequence != max(last + 1, record.to if isinstance(record, SkipRecord) else 0):
+            raise InvariantViolation(f"volume {state.volume}: sequence {sequence} follows {last}")
+        applied.append(outcome)
+        sequences.append(sequence)
         self.n_applied += 1
         if isinstance(record, MovedRecord):
             self.n_packed += len(record.moves)
@@ -166,7 +171,7 @@ class VolumeInvariants:
             if (
                 other is not None
                 and chunk in other.chunks.foreign
-                and other.sequence == self._before[volume] + len(self._applied[volume])
+                and [other.sequence] == self._sequences[volume][-1:]
             ):
                 self._check_unused(other, chunk)
 
