@@ -73,6 +73,7 @@ class LockResult(NamedTuple):
     n_extended: int = 0
     problem: str = ""
     is_unknown: bool = False  # The access key may not ask whether the bucket has Object Lock.
+    changed: frozenset[str] = frozenset()  # The needed files that were deleted or overwritten.
 
 
 def extend_locks(
@@ -211,9 +212,15 @@ class _LockExtension:
             count = format_count(len(self._changed), "deleted or changed file")
             problems.append(
                 f"Backups in {self._s3.url} need {count}, such as {min(self._changed)}. "
-                "Run `blockstore backup verify`."
+                "Run `blockstore backup verify --read-data`."
             )
-        return LockResult(self._mode, self._now + self._period, len(due), " ".join(problems))
+        return LockResult(
+            self._mode,
+            self._now + self._period,
+            len(due),
+            " ".join(problems),
+            changed=frozenset(self._changed),
+        )
 
     def _list_backups(self) -> Iterator[tuple[VersionFile, float]]:
         """Yield the backups and companions to protect, each with the date up to which it must be locked."""

@@ -28,7 +28,7 @@ from blockstore.backup.rebuild.sets import list_deleted
 from blockstore.backup.repository import Repository, open_repository
 from blockstore.backup.run import BackupRun
 from blockstore.backup.snapshot_reader import BackupResult, OnProgress
-from blockstore.backup.verify import fetch_affected
+from blockstore.backup.verify import fetch_affected, schedule_repair
 from blockstore.backup.volume import BackupVolume, check_may_back_up, snapshot_volumes
 from blockstore.codec.files.backup_file import (
     PredecessorCluster,
@@ -135,6 +135,14 @@ def back_up(
         failure = error
     if not isinstance(failure, ConnectionLost):
         locks = extend_locks(repository, on_extended)
+        packs = {name for name in locks.changed if name.startswith("packs/")}
+        if failure is None and packs and not packs <= repository.damaged_packs().keys():
+            schedule_repair(repository, packs)
+            if fetch_affected(repository, packs):
+                on_notice("Pack files were overwritten. Running the backup again to replace their data.")
+                report_locks(store, repository, locks)
+                yield from _run_passes(store, repository, names, credentials, begin, is_alone, on_notice)
+                locks = extend_locks(repository, on_extended)
         report_locks(store, repository, locks)
         if locks.problem:
             on_notice(f"warning: {locks.problem}")

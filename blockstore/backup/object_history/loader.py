@@ -83,7 +83,7 @@ class HistoryLoader:
         except PreconditionFailed:
             raise HistoryRefused(
                 f"Only a new bucket can receive a history, and {session.name!r} already has objects, "
-                "snapshots, versioning or a mirror."
+                "snapshots, versioning or a mirror. A finished restore or import cannot be continued."
             ) from None
 
     @property

@@ -59,7 +59,7 @@ from blockstore.gateway.fsspec.paths import (
 from blockstore.gateway.fsspec.store_cache import OpenStore, make_absolute, open_store
 from blockstore.gateway.fsspec.transfers import download, upload, warn_of_skipped_links
 from blockstore.gateway.fsspec.tree_files import TreeFiles
-from blockstore.gateway.fsspec.versions import as_versioned, refuse_version
+from blockstore.gateway.fsspec.versions import as_versioned, refuse_s3_spelling, refuse_version
 from blockstore.gateway.fsspec.volume_files import (
     FileContent,
     Info,
@@ -214,6 +214,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
     def _choose_version(self, options: dict[str, Any]) -> VersionId | None:
         """Return the `version_id` option of the call, or else that of the file system."""
         version: VersionId | None = options.get("version_id")
+        refuse_s3_spelling(options)
         if version is None:
             version = self.storage_options.get("version_id")
         return version

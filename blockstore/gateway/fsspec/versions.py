@@ -20,6 +20,12 @@ def as_versioned(files: VolumeFiles, path: str) -> BucketFiles:
     return files
 
 
+def refuse_s3_spelling(options: Mapping[str, Any]) -> None:
+    """Raise InvalidRequest for boto3's name of the option, with which a read would return current bytes."""
+    if options.get("VersionId") is not None:
+        raise InvalidRequest("Pass the ID of a version as `version_id`, not as `VersionId`.")
+
+
 def refuse_version(action: str, *option_sets: Mapping[str, Any]) -> None:
     """Raise InvalidRequest if the options select versions, which `action` would otherwise ignore."""
     for options in option_sets:

@@ -21,7 +21,7 @@ from blockstore.backup.store_backup import (
     fetch_valid_credentials,
     lower_priority,
 )
-from blockstore.backup.verify import drill, schedule_repair, verify_files, verify_values
+from blockstore.backup.verify import UnreadableValue, drill, schedule_repair, verify_files, verify_values
 from blockstore.backup.volume import BackupVolume
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound
 from blockstore.formatting import escape_name, format_size
@@ -285,7 +285,11 @@ def verify(repository: str, read_data: bool, repository_at: str | None, key_file
     n_incomplete = 0
     if damaged or read_data:
         progress = ProgressLine("read", 0, 0)
+        reported = set[UnreadableValue]()  # A current object is also in the history of its bucket.
         for problem in verify_values(files, progress.advance, None if read_data else damaged.keys()):
+            if problem in reported:
+                continue
+            reported.add(problem)
             n_incomplete += 1
             name = problem.name
             print_result(
@@ -360,7 +364,7 @@ def _copy(source: str, target: str, *, overrule: bool, at: str | None = None) ->
     print_result(
         {"files": result.files, "bytes": result.n_bytes},
         f"Copied {result.files:,} files ({format_size(result.n_bytes)}). "
-        f"{target} now contains everything in {source}.",
+        f"{target} now contains everything in {source}{'' if at is None else f' as of {at}'}.",
     )
 
 

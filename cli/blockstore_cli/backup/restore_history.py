@@ -16,7 +16,7 @@ from blockstore.backup.restore.settings import restore_quota, restore_rules, res
 from blockstore.backup.restore.target import create_volume, fetch_volume
 from blockstore.backup.volume_settings import RULES, fetch_volume_settings
 from blockstore.errors import Corrupt
-from blockstore.formatting import escape_name
+from blockstore.formatting import escape_name, format_count
 from blockstore_cli.output import ProgressLine, confirm, print_notice, print_result
 from blockstore_cli.settings import settings
 from blockstore_cli.timestamps import format_timestamp
@@ -63,7 +63,7 @@ def restore_history(history: HistoryRestore, selected: VersionFile, bucket: str)
     n_versions = history.companion.n_keys - len(damaged) - n_objects
     print_result(
         {"added": n_objects, "changed": 0, "removed": 0, "safety": "", "noncurrent_versions": n_versions},
-        f"Restored the backup of {format_timestamp(version.taken)}: {n_objects:,} objects, and "
+        f"Restored the backup of {format_timestamp(version.taken)}: {format_count(n_objects, 'object')}, and "
         f"{n_versions:,} noncurrent versions and delete markers"
         f"{', with their locks' * history.setting.is_locked}.",
     )

@@ -9,7 +9,7 @@ from functools import partial
 import click
 
 import blockstore
-from blockstore.errors import AlreadyExists, Corrupt, NotFound
+from blockstore.errors import AlreadyExists, Corrupt, InvalidRequest, NotFound
 from blockstore.formatting import escape_name, format_count
 from blockstore.sync.bucket_prefix import as_folder
 from blockstore_cli.address import ObjectAddress
@@ -24,6 +24,9 @@ from blockstore_cli.settings import settings
 from blockstore_cli.timestamps import format_timestamp, parse_one_time
 from blockstore_cli.volumes.expiry_notice import warn_of_expiry
 
+CLOCK_SKEW_SECONDS = 900
+"""By this much, the clocks that date versions may be ahead of this machine's."""
+
 
 def restore_from_versions(
     address: ObjectAddress,
@@ -37,6 +40,13 @@ def restore_from_versions(
 ) -> None:
     """Restore the versions that were current at a time, and exit with an error unless all were restored."""
     time = parse_one_time(at)
+    if time.timestamp() > datetime.now().timestamp() + CLOCK_SKEW_SECONDS:
+        raise InvalidRequest(f"{format_timestamp(time.timestamp())} is in the future. Check the date.")
+    if time.microsecond == datetime.max.microsecond:
+        print_notice(
+            f"This includes the writes during the second {time:%H:%M:%S}. To exclude them, pass the second "
+            "before it, or add a fraction."
+        )
     source = f"the versions of {format_timestamp(time.timestamp())}"
     name, prefix = (None, as_folder(address.name)) if recursive else (address.name, None)
     target = ObjectAddress(address.bucket, (prefix or address.name) if to is None else to)
@@ -59,7 +69,7 @@ def restore_from_versions(
             f"Restoring {source} would add {added:,}, change {changed:,} and remove "
             f"{format_count(removed, 'object')}."
         )
-        text = f"{preview} Nothing was changed."
+        text = f"{preview} Nothing was changed." if dry_run else f"There is nothing to restore from {source}."
         if (added or changed or removed) and not dry_run:
             confirm(f"{preview}{_describe_unknown(result)} Continue", yes or missing)
             progress = ProgressLine("restored", added + changed + removed, 0)

@@ -81,3 +81,8 @@ def test_other_uses_are_refused(fs, store, bucket, path, old):
         with pytest.raises(InvalidRequest):
             method(*args, version_id=old)
     assert list(bucket.versions()) == before
+
+
+def test_s3_spelling_of_the_option_is_refused(fs):
+    with pytest.raises(InvalidRequest, match="version_id"):
+        fs.cat("docs/a", VersionId="null")

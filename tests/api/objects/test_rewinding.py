@@ -83,8 +83,10 @@ def test_missing_and_other_targets(bucket, tuesday):
     )
 
 
-def test_refusals_change_nothing(bucket, tuesday):
+def test_refusals_change_nothing(command, bucket, tuesday):
     history = list(bucket.versions())
+    future = (tuesday + timedelta(365)).isoformat()
+    command("restore", "-r", "docs:", "--at", future, "--from-versions", code=InvalidRequest.exit_code)
     with pytest.raises(NotFound):
         rewind(bucket, tuesday - timedelta(365))
     with pytest.raises(NotFound):

@@ -163,6 +163,7 @@ def test_status_warns_while_the_protection_fails(command, store, vault, wall, mo
     [pack] = (each for each in list_versions(vault) if "/packs/" in each["Key"])
     vault.put(pack["Key"], bytes(pack["Size"]))
     back_up(warns=True)
+    assert command("backup", "restore", REPOSITORY, "docs:x", "-").out == "precious"
     assert vault.get_object_retention(Key=pack["Key"], VersionId=pack["VersionId"])["Retention"][
         "RetainUntilDate"
     ] > in_days(20)
