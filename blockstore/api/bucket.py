@@ -576,7 +576,7 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
 
         Raises:
             NotFound: The snapshot does not exist, or there are no versions of the objects or of that time.
-            InvalidRequest: `from_versions` is set, but versioning is off or suspended. Nothing was changed.
+            InvalidRequest: `from_versions` is set, but versioning is not enabled or `at` is in the future.
             QuotaExceeded: The copies do not fit in the quota. Raise it and repeat the call.
         """
         plan = plan_restore(names, prefix, to)

@@ -214,7 +214,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
     def _choose_version(self, options: dict[str, Any]) -> VersionId | None:
         """Return the `version_id` option of the call, or else that of the file system."""
         version: VersionId | None = options.get("version_id")
-        refuse_s3_spelling(options)
+        refuse_s3_spelling(options, self.storage_options)
         if version is None:
             version = self.storage_options.get("version_id")
         return version

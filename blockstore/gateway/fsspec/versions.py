@@ -20,9 +20,9 @@ def as_versioned(files: VolumeFiles, path: str) -> BucketFiles:
     return files
 
 
-def refuse_s3_spelling(options: Mapping[str, Any]) -> None:
+def refuse_s3_spelling(*option_sets: Mapping[str, Any]) -> None:
     """Raise InvalidRequest for boto3's name of the option, with which a read would return current bytes."""
-    if options.get("VersionId") is not None:
+    if any(options.get("VersionId") is not None for options in option_sets):
         raise InvalidRequest("Pass the ID of a version as `version_id`, not as `VersionId`.")
 
 

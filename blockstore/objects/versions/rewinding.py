@@ -42,6 +42,9 @@ from blockstore.objects.versions.locks import DAY_SECONDS, unix_time_of
 from blockstore.objects.versions.point_in_time import NameHistory, TimeSurvey
 from blockstore.objects.versions.undeleting import BATCH_NAMES, check_enabled, listings_of
 
+CLOCK_SKEW_SECONDS = 900
+"""By this much, the clocks that date versions may be ahead of the caller's."""
+
 
 class _Rewrite(NamedTuple):
     """The change of one name from its current object to an earlier one. None stands for no object."""
@@ -80,6 +83,8 @@ class VersionRestore:
             raise InvalidRequest(f"A restore from versions needs a time (datetime), not {at!r}.")
         self._session, self._wall, self._plan, self._at, self._timeout = session, wall, plan, at, timeout
         time = unix_time_of(at)
+        if time > wall() + CLOCK_SKEW_SECONDS:
+            raise InvalidRequest(f"{format_datetime(at)} is in the future. Check the date and the time zone.")
         expiring = {
             prefix: days
             for prefix, days in noncurrent_days.items()

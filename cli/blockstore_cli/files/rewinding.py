@@ -9,7 +9,7 @@ from functools import partial
 import click
 
 import blockstore
-from blockstore.errors import AlreadyExists, Corrupt, InvalidRequest, NotFound
+from blockstore.errors import AlreadyExists, Corrupt, NotFound
 from blockstore.formatting import escape_name, format_count
 from blockstore.sync.bucket_prefix import as_folder
 from blockstore_cli.address import ObjectAddress
@@ -24,9 +24,6 @@ from blockstore_cli.settings import settings
 from blockstore_cli.timestamps import format_timestamp, parse_one_time
 from blockstore_cli.volumes.expiry_notice import warn_of_expiry
 
-CLOCK_SKEW_SECONDS = 900
-"""By this much, the clocks that date versions may be ahead of this machine's."""
-
 
 def restore_from_versions(
     address: ObjectAddress,
@@ -40,8 +37,6 @@ def restore_from_versions(
 ) -> None:
     """Restore the versions that were current at a time, and exit with an error unless all were restored."""
     time = parse_one_time(at)
-    if time.timestamp() > datetime.now().timestamp() + CLOCK_SKEW_SECONDS:
-        raise InvalidRequest(f"{format_timestamp(time.timestamp())} is in the future. Check the date.")
     if time.microsecond == datetime.max.microsecond:
         print_notice(
             f"This includes the writes during the second {time:%H:%M:%S}. To exclude them, pass the second "

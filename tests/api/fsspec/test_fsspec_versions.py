@@ -86,3 +86,7 @@ def test_other_uses_are_refused(fs, store, bucket, path, old):
 def test_s3_spelling_of_the_option_is_refused(fs):
     with pytest.raises(InvalidRequest, match="version_id"):
         fs.cat("docs/a", VersionId="null")
+    with pytest.warns(UserWarning, match="VersionId"):
+        pinned = fsspec.filesystem("blockstore", **fs.storage_options, VersionId="null")
+    with pytest.raises(InvalidRequest, match="version_id"):
+        pinned.open("docs/a")

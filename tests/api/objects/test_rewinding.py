@@ -78,7 +78,9 @@ def test_missing_and_other_targets(bucket, tuesday):
     assert (bucket.get("other"), bucket.get("d/a")) == (b"d/a", b"bad")
     n_objects = len(read_objects(bucket))
     assert (
-        bucket.restore_missing(prefix="", to="z/", at=tuesday + timedelta(1), from_versions=True).added
+        bucket.restore_missing(
+            prefix="", to="z/", at=tuesday + timedelta(minutes=10), from_versions=True
+        ).added
         == n_objects
     )
 
