@@ -49,5 +49,5 @@ def test_offset_is_required_only_if_the_readings_differ(chosen_time, monkeypatch
 
 
 def test_rebuild_requires_the_offset(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rebuild, "unlock_repository", lambda repository, key_file: None)
+    monkeypatch.setattr(rebuild, "unlock_repository", lambda *_: None)
     assert run("backup rebuild repository --at 2026-10-25T02:45") == 64
