@@ -272,21 +272,18 @@ def encode_append(
         crcs.append(crc)
         body = _RECORD_BODY.pack(offset, length, crc, synced, last_flags, index, tenancy)
         return body + _U32.pack(crc32c(body, log_seed))
-    into = bytearray(n_pieces(offset, length) * RECORD_BYTES)
-    view = memoryview(into)
-    pack_body, pack_crc = _RECORD_BODY.pack_into, _U32.pack_into
-    at, start, stop = 0, 0, first_piece_bytes
-    while start < length:
+    records, start = bytearray(), 0
+    pack_body, pack_crc = _RECORD_BODY.pack, _U32.pack
+    for stop in (*range(first_piece_bytes, length, PIECE_BYTES), length):
         crc = crc32c(data[start:stop], seed ^ (offset + start))
         ends.append(offset + stop)
         crcs.append(crc)
         last = last_flags if stop == length else 0
-        pack_body(into, at, offset + start, stop - start, crc, synced, last, index, tenancy)
-        pack_crc(into, at + 28, crc32c(view[at : at + 28], log_seed))
-        at += RECORD_BYTES
+        body = pack_body(offset + start, stop - start, crc, synced, last, index, tenancy)
+        records += body + pack_crc(crc32c(body, log_seed))
         index += 1
-        start, stop = stop, min(stop + PIECE_BYTES, length)
-    return into
+        start = stop
+    return records
 
 
 def decode_records(log: Buffer, log_seed: int, tenancy: int) -> list[PieceRecord]:

@@ -554,12 +554,14 @@ def replay_cost(record: JournalRecord) -> int:
 
     A `ControlCopyRecord` counts as 0, because it follows each checkpoint and must not trigger the next.
     """
+    if isinstance(record, PutRecord):  # The most frequent records come first.
+        return 1
+    if isinstance(record, KEY_WRITE_RECORDS):
+        return len(record.changes) + len(record.conditions)
     if isinstance(record, ControlCopyRecord):
         return 0
     if isinstance(record, RestoreRecord):
         return len(record.keys)
-    if isinstance(record, KEY_WRITE_RECORDS):
-        return len(record.changes) + len(record.conditions)
     if isinstance(record, ChangeRecord):
         return len(record.mutations) + len(record.conditions) + len(record.bounds)
     if isinstance(record, JoinRecord):

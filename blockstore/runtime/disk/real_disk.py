@@ -728,15 +728,11 @@ def _coalesce_writes(batch: list[tuple[Sequence[FileWrite], OnDone]]) -> list[tu
         for write in writes:
             start = write.offset
             end = start + sum(map(len, write.buffers))
-            index = len(runs) - 1
-            lowest = max(0, len(runs) - _COALESCE_WINDOW)
-            while (
-                index >= lowest
-                and ends[index] != start
-                and not (runs[index][0] < end and start < ends[index])
-            ):
-                index -= 1
-            if index >= lowest and ends[index] == start:
+            # Only a write that starts at the end of a recent run needs the search.
+            index = len(runs) - 1 if start in ends[-_COALESCE_WINDOW:] else -1
+            while index >= 0 and ends[index] != start:
+                index = -1 if runs[index][0] < end and start < ends[index] else index - 1
+            if index >= 0:
                 runs[index][1].extend(write.buffers)
                 ends[index] = end
             else:
