@@ -98,6 +98,11 @@ def extend_locks(
                 raise
             return LockResult(is_unknown=True)
         if default is None:
+            if _list_lock_files(files):  # The server refused the request, or the files were copied.
+                raise InvalidRequest(
+                    "The repository has lock records, but its bucket reports no Object Lock. If you moved it "
+                    "to such a bucket, delete its folder locks/."
+                )
             return LockResult()
         record = _read_newest_record(repository, s3)
         is_weaker = (

@@ -150,6 +150,9 @@ def test_status_warns_while_the_protection_fails(command, store, vault, wall, mo
         patch.setattr(object_lock, "put_retention", deny)
         back_up(warns=True)
     back_up(warns=False)
+    with monkeypatch.context() as patch:
+        patch.setattr(object_lock, "fetch_lock_configuration", lambda _: None)
+        back_up(warns=True)
     for weaker in ({"Mode": "COMPLIANCE", "Days": 1}, {}):
         vault.set_lock(**weaker)
         back_up(warns=True)
