@@ -231,12 +231,10 @@ def _follow_backups(
         return list(dropped), previous
     all_dropped = {*dropped, *(() if previous is None or is_immediate else previous.dropped)}
     stored = list(repository.files.list("versions"))
-    since = (
-        clock - RUN_SECONDS_MAX if is_immediate or math.isfinite(clock) else 0.0
-    )  # A dry run has no clock.
-    unneeded = find_unneeded_companions(
-        versions, all_dropped, {file.name for file in stored if file.modified > since}
-    )
+    has_clock = is_immediate or math.isfinite(clock)  # A dry run has none.
+    recent = {file.name for file in stored if not has_clock or file.modified > clock - RUN_SECONDS_MAX}
+    # If the file of a held backup is lost, its companion is the last copy.
+    unneeded = find_unneeded_companions(versions, all_dropped, recent | repository.held())
     needed = find_needed_companions(versions, all_dropped).intersection(file.path for file in versions)
     if previous is not None:
         remaining = find_needed_companions(versions, set(previous.dropped)).intersection(

@@ -33,16 +33,16 @@ def find_needed_companions(files: Iterable[VersionFile], dropped: Container[str]
 
 
 def find_unneeded_companions(
-    files: Sequence[VersionFile], dropped: Collection[str], recent: Container[str]
+    files: Sequence[VersionFile], dropped: Collection[str], protected: Container[str]
 ) -> set[str]:
     """Return the companions to drop with the backups `dropped`.
 
-    A run publishes the companion first. One that no backup refers to therefore stays while it is `recent`.
+    A run publishes the companion first. One that no backup refers to stays while it is `protected`.
     """
     referenced = find_needed_companions(files, ())
     candidates = {
         path
         for path, version in files
-        if version.companion_of and version.until is None and (path in referenced or path not in recent)
+        if version.companion_of and version.until is None and (path in referenced or path not in protected)
     }
     return candidates - find_needed_companions(files, set(dropped))

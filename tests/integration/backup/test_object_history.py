@@ -291,6 +291,15 @@ def test_companion_stays_and_goes_with_its_backup(command, store, bucket, reposi
     assert not [file for folder in ("versions", "packs", "holds") for file in files.files.list(folder)]
 
 
+def test_held_companion_outlives_the_lost_file_of_its_backup(store, bucket, files):
+    path = back_up(store, files).path
+    companion, packs = files.read_version(path).companion, set(files.files.list("packs"))
+    files.hold(path)
+    files.forget(path)
+    pruning.prune(files, [], now=True)
+    assert ([file.path for file in files.versions()], set(files.files.list("packs"))) == ([companion], packs)
+
+
 def test_release_0_4_0_verifies_prunes_and_rebuilds(command, store, bucket, repository):
     def run_old(*line):
         program = [*released("198fc47d"), sys.executable, "-m", "blockstore_cli.main", "backup"]
