@@ -72,7 +72,7 @@ class LockResult(NamedTuple):
     until: float = 0.0  # The Unix time up to which the newest and the held backups are locked.
     n_extended: int = 0
     problem: str = ""
-    is_unknown: bool = False  # The access key may not ask whether the bucket has Object Lock.
+    is_unknown: bool = False  # The server refused to say whether the bucket has Object Lock.
     changed: frozenset[str] = frozenset()  # The needed files that were deleted or overwritten.
 
 
@@ -93,12 +93,12 @@ def extend_locks(
     try:
         try:
             default = fetch_lock_configuration(s3)
-        except PermissionDenied:
+        except (PermissionDenied, InvalidRequest, NotFound):
             if s3.checksum or _list_lock_files(files):  # Only locked buckets require checksums.
                 raise
             return LockResult(is_unknown=True)
         if default is None:
-            if _list_lock_files(files):  # The server refused the request, or the files were copied.
+            if _list_lock_files(files):  # The files were copied.
                 raise InvalidRequest(
                     "The repository has lock records, but its bucket reports no Object Lock. If you moved it "
                     "to such a bucket, delete its folder locks/."

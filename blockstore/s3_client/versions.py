@@ -18,6 +18,7 @@ from blockstore.s3_client.errors import find_error_code
 from blockstore.s3_client.listing import S3ListEntry, fetch_page, format_url, parse_entry, try_fetch_document
 
 MODES = ("GOVERNANCE", "COMPLIANCE")
+_NO_LOCK_CODES = ("NoSuchObjectLockConfiguration", "ObjectLockConfigurationNotFoundError")
 
 
 class S3Version(NamedTuple):
@@ -86,14 +87,21 @@ def _sort_newest_first(versions: list[S3Version]) -> list[S3Version]:
 
 def fetch_versioning_status(s3: S3Connection) -> str:
     """Return "Enabled" or "Suspended", or "" if the bucket was never versioned."""
-    document = _fetch_configuration(s3, "versioning", "the state of versioning")
-    return "" if document is None else document.findtext("Status", "")
+    try:
+        return _fetch_document(s3, "", {"versioning": ""}, "the state of versioning").findtext("Status", "")
+    except (NotFound, InvalidRequest):
+        return ""
 
 
 def fetch_lock_configuration(s3: S3Connection) -> S3LockConfiguration | None:
-    """Return None if the bucket or the server has no Object Lock."""
-    document = _fetch_configuration(s3, "object-lock", "the Object Lock configuration")
-    if document is None or document.findtext("ObjectLockEnabled") != "Enabled":
+    """Return None if the bucket or the server has no Object Lock. Any other refusal is raised."""
+    try:
+        document = _fetch_document(s3, "", {"object-lock": ""}, "the Object Lock configuration")
+    except (NotFound, InvalidRequest) as error:
+        if find_error_code(error) not in (*_NO_LOCK_CODES, "NotImplemented"):
+            raise
+        return None
+    if document.findtext("ObjectLockEnabled") != "Enabled":
         return None
     mode, days, years = (
         document.findtext(f"Rule/DefaultRetention/{tag}", "") for tag in ("Mode", "Days", "Years")
@@ -144,21 +152,13 @@ def put_retention(s3: S3Connection, entry: S3ListEntry, retention: S3Retention) 
     s3.request(f"a longer retention of {entry.key}", put)
 
 
-def _fetch_configuration(s3: S3Connection, resource: str, subject: str) -> ElementTree.Element | None:
-    try:
-        return _fetch_document(s3, "", {resource: ""}, subject)
-    except (NotFound, InvalidRequest):
-        return None
-
-
 def _fetch_lock(s3: S3Connection, entry: S3ListEntry, resource: str, noun: str) -> ElementTree.Element | None:
     try:
         return _fetch_document(
             s3, entry.key, {resource: "", "versionId": entry.version}, f"{noun} of {entry.key}"
         )
     except BlockStoreError as error:
-        code = find_error_code(error)
-        if code not in ("NoSuchObjectLockConfiguration", "ObjectLockConfigurationNotFoundError"):
+        if find_error_code(error) not in _NO_LOCK_CODES:
             raise
         return None
 

@@ -51,7 +51,7 @@ def extend_and_report(files: Repository) -> None:
 
 def describe_locks(result: LockResult) -> str:
     if not result.until:
-        reason = "access key may not read the bucket's" if result.is_unknown else "bucket has no"
+        reason = "server refused to report the bucket's" if result.is_unknown else "bucket has no"
         return f"No locks were extended, because the {reason} default retention."
     return (
         f"The newest and the held backups are locked in {result.mode} mode until at least "
