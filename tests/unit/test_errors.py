@@ -13,6 +13,7 @@ import msgspec
 import pytest
 
 from blockstore import errors
+from blockstore.backup.object_history.loader import HistoryRefused, UnfinishedLoad
 from blockstore.backup.pack_reader import NotBackedUp
 from blockstore.codec.messages import Failed
 from blockstore.errors import BlockStoreError, from_wire, to_wire
@@ -41,6 +42,8 @@ def test_error_survives_pickle_copy_and_wire(kind: type[BlockStoreError]) -> Non
         errors.ReadOnlyVolume: errors.PermissionDenied,
         errors.ObjectLocked: errors.PermissionDenied,
         NotBackedUp: errors.Corrupt,
+        HistoryRefused: errors.InvalidRequest,
+        UnfinishedLoad: errors.PreconditionFailed,
         ChunkGivenUp: errors.Corrupt,
         ExpectedRefusal: errors.InvalidRequest,
     }

@@ -12,7 +12,7 @@ import blockstore.aio
 from blockstore.backup.mirror_values import open_backup_values
 from blockstore.client.session import VolumeSession
 from blockstore.client.value_source import BytesSource
-from blockstore.codec.messages import ListKeys
+from blockstore.codec.messages import ANY, KeyWrite, ListKeys
 from blockstore.errors import Corrupt, InvalidRequest
 from blockstore.ids import MiB
 from blockstore.mirroring.fetcher import ValueFetcher
@@ -35,7 +35,7 @@ class Source:
 
     def put(self, values: dict[bytes, bytes], meta: bytes = b"") -> None:
         for key, value in values.items():
-            self.volume.put(key, meta, BytesSource(memoryview(value)))
+            self.volume.put(KeyWrite(key, meta, len(value), 0, ANY), BytesSource(memoryview(value)))
 
     def snapshot(self) -> int:
         self._n_snapshots += 1

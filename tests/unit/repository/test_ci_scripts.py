@@ -16,9 +16,10 @@ from tests.support.tiers import FAST_FOLDERS
 PROGRAMS = {
     "make": 'echo "$1" >>targets; eval "$HOOK"; [ "$1" != "$FAILING" ]',
     "git": 'if [ "$1" = rev-parse ]; then cat head || echo c0ffee; else cat changes; fi 2>/dev/null',
-    # With these two, the scripts install nothing.
+    # With these, the scripts install nothing.
     "id": "echo 1000",
     "weed": "true",
+    "minio": "true",
 }
 SHELL_PID = '$(cut -d " " -f 4 /proc/$PPID/stat)'
 """In a hook, the shell that runs the step. It is the parent of `timeout`."""
