@@ -27,6 +27,8 @@ from tests.support.tiers import TIERS, find_tier
 from tests.support.watchdog import Watchdog
 
 N_WORKERS_MAX = 8
+RELEASED_CLUSTER_PORTS = range(17_438, 17_452)
+"""Stored clusters of releases need these ports, which a server of the whole session must not take."""
 ZONE = "America/St_Johns"
 """The default time zone of tests. It has daylight saving time, and its offset is no whole hour."""
 
@@ -131,6 +133,8 @@ def _take_own_ports() -> None:
     n_ports = (local_cluster.PORTS_BELOW - local_cluster.PORTS_FROM) // N_WORKERS_MAX
     local_cluster.PORTS_FROM += worker % N_WORKERS_MAX * n_ports
     local_cluster.PORTS_BELOW = local_cluster.PORTS_FROM + n_ports
+    if local_cluster.PORTS_FROM < RELEASED_CLUSTER_PORTS.start < local_cluster.PORTS_BELOW:
+        local_cluster.PORTS_BELOW = RELEASED_CLUSTER_PORTS.start
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
