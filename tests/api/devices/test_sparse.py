@@ -52,9 +52,9 @@ async def test_zeros_take_no_space(store: aio.Store, name: str) -> None:
         image[offset : offset + length] = bytes(length)
         await device.write(offset, bytes(length))
         assert await device.read(0, len(image)) == image
-    assert await fetch_allocated_bytes(device) == header + 2 * MiB + 2 * BLOCK_BYTES, (
-        "two blocks have zeros and data"
-    )
+    unsplit = header + 2 * MiB + 2 * BLOCK_BYTES  # Two blocks have zeros and data.
+    split = unsplit - 600 * KiB - BLOCK_BYTES  # The owner splits a mostly discarded base in the background.
+    assert await fetch_allocated_bytes(device) in (unsplit, split)
     await device.write(0, bytes(64 * MiB))
     assert await fetch_allocated_bytes(device) == header
 
