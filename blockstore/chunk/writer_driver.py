@@ -81,7 +81,7 @@ AVOID_FACTOR, AVOID_SECONDS_MAX = 10, 60.0
 FAILURES_MAX = 8
 """Consecutive chunks that may fail without progress before the last error is raised.
 
-Transient disk and node errors are exempt and are retried until the deadline.
+Transient disk and node errors, and chunks that ended early, are retried until the deadline.
 """
 
 ABANDONED_SHARE = 8
@@ -94,6 +94,7 @@ _PAUSE_SECONDS_MAX = 0.3
 _GRACE_SECONDS = 0.05
 """Extra time to collect responses that arrived while this process was paused."""
 _SPARE_SHARDS_MAX = 16
+_CHUNK_ENDED = (FragmentSealed, FragmentFull, OffsetMismatch)
 
 
 class _Chunk:
@@ -208,7 +209,7 @@ class DataWriter:
         """Append all of `view`, switching chunks after failures, and return the extents."""
         extents: list[Extent] = []
         position = 0
-        n_failures, failure_detail = 0, ""
+        n_failures, failure_detail, give_up_at = 0, "", math.inf
         while position < view.nbytes:
             if self._caller.now() >= float(deadline):
                 raise self._timeout_error(view, position, failure_detail)
@@ -228,11 +229,15 @@ class DataWriter:
             elif chunk.error is not None:
                 n_failures += 1
                 failure_detail = f" The last attempt failed: {chunk.error}"
+                if n_failures == 1:
+                    give_up_at = float(deadline)  # Appends that a seal discards would keep extending it.
+                elif (
+                    n_failures >= FAILURES_MAX
+                    and isinstance(chunk.error, _CHUNK_ENDED)
+                    and self._caller.now() >= give_up_at
+                ):
+                    raise self._timeout_error(view, position, failure_detail)
                 if n_failures >= FAILURES_MAX and not _is_transient(chunk.error):
-                    if isinstance(chunk.error, FragmentSealed | FragmentFull):
-                        raise Unavailable(
-                            f"The write failed because {n_failures} chunks in a row ended before it arrived."
-                        ) from chunk.error
                     raise chunk.error
                 if n_failures > 1:  # the first failure is the ordinary loss of a member
                     pause = backoff_delay(
@@ -596,4 +601,4 @@ def _replicated_extents(chunk: ChunkId, offset: int, parts: Sequence[memoryview]
 
 def _is_transient(error: BlockStoreError) -> bool:
     """Return True if the write may succeed in another chunk or after a short delay."""
-    return error.retry or isinstance(error, (DiskFailed, StaleEpoch))
+    return error.retry or isinstance(error, (DiskFailed, StaleEpoch, *_CHUNK_ENDED))

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import random
+from functools import partial
 
 import pytest
 import trio
@@ -14,8 +16,17 @@ from blockstore.codec.checksum import crc32c
 from blockstore.codec.erasure import erasure_code
 from blockstore.codec.messages import Extent
 from blockstore.config import KEEPALIVE_SECONDS, MEMBER_LATE_SECONDS
-from blockstore.errors import BlockStoreError, DeadlineExceeded, FragmentSealed, PermissionDenied, Unavailable
+from blockstore.errors import (
+    BlockStoreError,
+    DeadlineExceeded,
+    FragmentFull,
+    FragmentSealed,
+    OffsetMismatch,
+    PermissionDenied,
+    Unavailable,
+)
 from blockstore.ids import DiskId, KiB, MiB
+from blockstore.runtime.deadlines import SoftDeadline
 from blockstore.runtime.interfaces import Message
 from tests.unit.chunk.fake_nodes import FakeCluster, drive
 
@@ -237,26 +248,46 @@ def test_when_every_disk_fails_others_are_tried_until_the_deadline() -> None:
     assert cluster.n_grants > writer_driver.FAILURES_MAX
 
 
-@pytest.mark.parametrize(
-    ("refusal", "raised"),
-    [
-        (PermissionDenied("You were not granted this chunk."), PermissionDenied),
-        (FragmentSealed(0), Unavailable),
-    ],
-)
-def test_repeated_refusal_is_raised(refusal, raised) -> None:
+def refusing_cluster(refusal, until=math.inf):
     cluster = FakeCluster(3, blocking=True)
 
-    def refuse(message: Message, payload: bytes) -> tuple[Message, bytes]:
-        raise refusal
+    def refuse(serve, message: Message, payload: bytes) -> tuple[Message, bytes]:
+        if cluster.now() < until:
+            raise refusal
+        return serve(message, payload)
 
     for node in cluster.nodes.values():
-        node.serve = refuse  # type: ignore[method-assign]
+        node.serve = partial(refuse, node.serve)
     placed = cluster.place(1, 2)
-    cluster.place = lambda k, m: placed  # type: ignore[method-assign]
-    with pytest.raises(raised):
+    cluster.place = lambda k, m: placed
+    return cluster
+
+
+def test_repeated_refusal_is_raised() -> None:
+    cluster = refusing_cluster(PermissionDenied("You were not granted this chunk."))
+    with pytest.raises(PermissionDenied):
         drive(writer_of(cluster, 1, 2).write(b"x" * 1000, 600.0))
     assert cluster.n_grants == writer_driver.FAILURES_MAX
+
+
+@pytest.mark.parametrize("refusal", [FragmentSealed(0), FragmentFull(), OffsetMismatch(0)])
+def test_chunks_that_end_early_are_retried_until_the_deadline(refusal):
+    writer = writer_of(refusing_cluster(refusal, until=60), 1, 2)
+    with pytest.raises(DeadlineExceeded):
+        drive(writer.write(b"x" * 1000, 20.0))
+    [extent] = drive(writer.write(b"x" * 1000, 600.0))
+    assert extent.length == 1000
+
+
+def test_discarded_appends_do_not_extend_the_default_deadline_forever():
+    cluster = refusing_cluster(FragmentSealed(0), until=100)
+
+    class AlwaysExtended(SoftDeadline):
+        def __float__(self):
+            return cluster.now() + 30
+
+    with pytest.raises(DeadlineExceeded):
+        drive(writer_of(cluster, 1, 2).write(b"x" * 1000, AlwaysExtended(0)))
 
 
 def test_write_respects_deadline() -> None:
