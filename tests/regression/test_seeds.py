@@ -26,6 +26,12 @@ def test_cluster() -> None:
     assert outcome.n_acknowledged >= OPERATIONS_MIN, show(outcome)
 
 
+def test_cluster_with_a_tree() -> None:
+    outcome = run_seed(31, n_faults=8, n_operations=60)
+    assert not outcome.violations, show(outcome)
+    assert outcome.seen["changes of trees"] > 0
+
+
 def test_cores_timed() -> None:
     report = run_timed(12)
     assert report.n_faults >= FAULTS_MIN

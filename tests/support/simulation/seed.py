@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 from dataclasses import dataclass, field
 from functools import partial
+from unittest.mock import patch
 
 import trio
 
 from blockstore import aio
 from blockstore.admin.stored_policy import pin_stored_domain
+from blockstore.codec.feature_level import LEVEL
 from blockstore.config import CONTROL_COPY_SECONDS_MIN
 from blockstore.errors import BlockStoreError
 from blockstore.models.block import BLOCK_BYTES
@@ -35,6 +38,7 @@ from tests.support.simulation.product_log import ProductLog, capture_product_log
 from tests.support.simulation.regression_seeds import REGRESSION_SEEDS
 from tests.support.simulation.safety_oracle import DEATH_SECONDS
 from tests.support.simulation.slow_disk import SlowDiskInjector
+from tests.support.simulation.tree_workload import TREE, SimTreeWorkload
 from tests.support.simulation.waiting_reads import WaitingReads
 from tests.support.simulation.workload import EXPECTED_ERRORS, BucketBook, SimBucketWorkload, WorkloadCounters
 from tests.support.simulator.bus import BusFaults
@@ -70,6 +74,8 @@ KEEP_CONTROL_MAX = 2
 """Most nodes that keep their control plane state then: fewer than a majority of five voters."""
 DEVICES_IN = 2
 """Seeds with this remainder use block devices instead of clones."""
+SEEDS_TO_ONE_WITH_TREE, TREE_IN = 8, 7
+"""Seeds with this remainder also have a file tree with two clients."""
 OUTAGE_SHARE = 0.5
 """Fraction of the seeds whose random faults are followed by outages and by reads that wait at old owners."""
 N_OUTAGES = 3
@@ -139,7 +145,8 @@ def run_seed(
         + (f"; bytes rot on node {plan.victim}" if plan.victim else "")
         + f"; settings: {', '.join(f'{name}={value}' for name, value in drawn.items()) or 'as in daemons'}"
     )
-    with settings.applied(drawn), capture_product_log(listener) as logs:
+    file_times = patch("time.time_ns", itertools.count(10**18).__next__)  # Trees read the real clock.
+    with settings.applied(drawn), capture_product_log(listener) as logs, file_times:
         run_simulated(
             seed, lambda: _Seed(seed, rng, n_nodes, plan, n_operations, outcome, listener, logs).run()
         )
@@ -171,6 +178,7 @@ class _Seed:
         self._workloads: list[tuple[SimBucketWorkload, aio.Bucket]] = []
         self._cloners: list[CloneWorkload] = []
         self._numbering: BlockWorkload | None = None
+        self._tree_workloads: list[SimTreeWorkload] = []
         self._devices_unused = trio.Event()
         self._has_latent_damage = bool(plan.victim)
 
@@ -228,6 +236,8 @@ class _Seed:
             "clones": sum(cloner.n_made for cloner in self._cloners),
             **self._phase_counts,
         }
+        if self._tree_workloads:
+            outcome.seen["changes of trees"] = sum(workload.n_changes for workload in self._tree_workloads)
         if self._numbering is not None:
             outcome.seen["numbers on devices"] = self._numbering.numbering.acknowledged
             outcome.seen["snapshots of devices"] = self._numbering.n_snapshots
@@ -283,10 +293,14 @@ class _Seed:
                     store, self._seed, LoadSettings(pace=DEVICE_PACE_SECONDS), policies, EXPECTED_ERRORS
                 )
                 nursery.start_soon(self._use_devices, self._numbering)
+            if self._seed % SEEDS_TO_ONE_WITH_TREE == TREE_IN and self._seed not in REGRESSION_SEEDS:
+                await self._start_tree_clients(store, nursery, self._rng.choice(books).policy)
             bucket_policies = {book.name: book.policy for book in books}
             faults = ClusterFaultInjector(
                 self._cluster, self._plan, self._watch, store, bucket_policies, world.fork()
             )
+            if self._tree_workloads:
+                faults.administrator.joining_level = LEVEL  # Release 0.1.0 has no trees.
             if self._slow_disk.has_waiters:
                 nursery.start_soon(self._slow_disk.begin)
             put_backs = RestoreInjector(self._cluster, self._seed)
@@ -356,6 +370,18 @@ class _Seed:
             for rng, act in acts:
                 nursery.start_soon(workload.retry, rng, act)
 
+    async def _start_tree_clients(self, store: aio.Store, nursery: trio.Nursery, policy: str) -> None:
+        while not self._cluster.audit_period():  # The nodes have yet to announce their feature level.
+            await self._pause(0.1)
+        tree = await store.create_file_tree(TREE, policy=pin_stored_domain(policy, self._n_nodes))
+        await tree.mkdir("/all")
+        for name in ("first", "second"):
+            await tree.mkdir(f"/{name}")
+            machine = self._cluster.new_client_machine()
+            workload = SimTreeWorkload(name, machine.fork(), self._watch.accuse)
+            self._tree_workloads.append(workload)
+            nursery.start_soon(machine.live, partial(workload.run, self._cluster, machine))
+
     async def _use_devices(self, numbering: BlockWorkload) -> None:
         """Run the block device workload and snapshot both devices every few seconds."""
         rng, n_asked = self.world.fork(), 0
@@ -392,6 +418,8 @@ class _Seed:
         if self._numbering is not None:
             self._numbering.stop()
             await self._devices_unused.wait()
+        for tree_workload in self._tree_workloads:
+            await tree_workload.stop()
         loses_control = self._seed % SEEDS_TO_ONE_WITHOUT_CONTROL == 0
         for workload, _ in self._workloads:
             await workload.check_audit(store)  # Before the recovery, which may lose the latest events.
@@ -412,6 +440,8 @@ class _Seed:
             await self._numbering.verify()
             for violation in self._numbering.violations:
                 watch.accuse(violation)
+        for tree_workload in self._tree_workloads:
+            await tree_workload.verify(await store.file_tree(TREE))
         if self._cloners and self._rng.random() < 0.5:
             await self._delete_parents(store)
 

@@ -124,6 +124,15 @@ class PosixTreeModel:
         del before[old_name]
         folder[name] = found
 
+    def predict(self, name: str, args: tuple[Any, ...]) -> tuple[int, PosixTreeModel]:
+        """Return the error number of a change or 0, and the model after it."""
+        after = copy.deepcopy(self)
+        try:
+            getattr(after, name)(*args)
+        except OSError as error:
+            return error.errno or 0, self
+        return 0, after
+
     def content(self) -> dict[str, bytes | None]:
         found: dict[str, bytes | None] = {}
 
@@ -150,6 +159,50 @@ async def content_of(tree: aio.FileTree, path: str) -> dict[str, bytes | None]:
     return found
 
 
+def draw_path(rng: random.Random) -> str:
+    return "/".join(rng.choice(NAMES) for _ in range(rng.choice([1, 1, 2, 3])))
+
+
+def draw_change(rng: random.Random, scale: int = 1) -> tuple[str, tuple[Any, ...]]:
+    path, other = draw_path(rng), draw_path(rng)
+    data, size = rng.randbytes(scale * rng.choice([0, 5, 700])), scale * rng.choice([0, 3, 1_000])
+    return rng.choice([
+        ("write", (path, data)), ("write", (path, data)), ("append", (path, data)), ("mkdir", (path,)),
+        ("mkdir", (path,)), ("truncate", (path, size)), ("rmdir", (path,)), ("unlink", (path,)),
+        ("link", (path, other)), ("rename", (path, other)), ("rename", (path, other)),
+    ])  # fmt: skip
+
+
+async def apply_change(
+    tree: aio.FileTree, directory: str, name: str, args: tuple[Any, ...], timeout: float = 60.0
+) -> None:
+    paths = [f"{directory}/{one}" if isinstance(one, str) else one for one in args]
+    if name == "append":
+        file = await tree.open_file(paths[0], os.O_WRONLY | os.O_APPEND, timeout=timeout)
+        try:
+            await file.append(memoryview(paths[1]), timeout=timeout)
+        finally:
+            await file.close(timeout=timeout)
+        return
+    work: Callable[..., Awaitable[None]] = getattr(tree, name)
+    await work(*paths, timeout=timeout)
+
+
+async def change_shared_directory(tree: aio.FileTree, rng: random.Random) -> None:
+    one, other = (f"/all/{draw_path(rng)}" for _ in range(2))
+    name, args = rng.choice([
+        ("write", (one, b"x")), ("mkdir", (one,)), ("rename", (one, other)), ("exchange", (one, other)),
+        ("unlink", (one,)), ("rmdir", (one,)), ("link", (one, other)), ("rmtree", (one,)),
+    ])  # fmt: skip
+    await getattr(tree, name)(*args, timeout=60.0)
+
+
+async def fetch_inconsistencies(tree: aio.FileTree) -> list[str]:
+    """Return what `check` finds, except the data without a name that an interrupted write may leave."""
+    problems, _ = await tree.check(timeout=60.0)
+    return [problem for problem in problems if "space" not in problem]
+
+
 class SimTreeClient:
     def __init__(self, case: SimScenario, rng: random.Random, number: int) -> None:
         self._case, self._rng, self._directory = case, rng, f"/c{number}"
@@ -162,7 +215,8 @@ class SimTreeClient:
         await self._tree.mkdir(self._directory, timeout=60.0)
         for number in range(N_STEPS):
             if self._rng.random() < 0.25:
-                await self._disturb()
+                with suppress(OSError):  # Another client won the race.
+                    await change_shared_directory(self._tree, self._rng)
             elif self._rng.random() < 0.08:
                 name = f"{self._directory[1:]}-{number}"
                 await self._tree.snapshot(name, timeout=60.0)
@@ -175,26 +229,13 @@ class SimTreeClient:
                 name
             )
 
-    def _path(self) -> str:
-        return "/".join(self._rng.choice(NAMES) for _ in range(self._rng.choice([1, 1, 2, 3])))
-
     async def _step(self) -> None:
-        rng, path, other = self._rng, self._path(), self._path()
-        data, size = rng.randbytes(rng.choice([0, 5, 700])), rng.choice([0, 3, 1_000])
-        name, args = rng.choice([
-            ("write", (path, data)), ("write", (path, data)), ("append", (path, data)), ("mkdir", (path,)),
-            ("mkdir", (path,)), ("truncate", (path, size)), ("rmdir", (path,)), ("unlink", (path,)),
-            ("link", (path, other)), ("rename", (path, other)), ("rename", (path, other)),
-        ])  # fmt: skip
-        after = copy.deepcopy(self._model)
-        try:
-            getattr(after, name)(*args)
-            expected = 0
-        except OSError as error:
-            expected, after = error.errno or 0, self._model
+        rng = self._rng
+        name, args = draw_change(rng)
+        expected, after = self._model.predict(name, args)
         with trio.move_on_after(rng.random() * 0.05 if rng.random() < 0.1 else 600) as scope:
             try:
-                await self._execute(name, args)
+                await apply_change(self._tree, self._directory, name, args)
                 got = 0
             except OSError as error:
                 got = error.errno or 0
@@ -209,29 +250,6 @@ class SimTreeClient:
                 return
         self._model = after
         self.n_done += 1
-
-    async def _execute(self, name: str, args: tuple[Any, ...]) -> None:
-        tree = self._tree
-        paths = [f"{self._directory}/{one}" if isinstance(one, str) else one for one in args]
-        if name == "append":
-            file = await tree.open_file(paths[0], os.O_WRONLY | os.O_APPEND, timeout=60.0)
-            try:
-                await file.append(memoryview(paths[1]), timeout=60.0)
-            finally:
-                await file.close(timeout=60.0)
-            return
-        work: Callable[..., Awaitable[None]] = getattr(tree, name)
-        await work(*paths, timeout=60.0)
-
-    async def _disturb(self) -> None:
-        """Apply a random operation in the shared directory."""
-        one, other = (f"/all/{self._path()}" for _ in range(2))
-        name, args = self._rng.choice([
-            ("write", (one, b"x")), ("mkdir", (one,)), ("rename", (one, other)), ("exchange", (one, other)),
-            ("unlink", (one,)), ("rmdir", (one,)), ("link", (one, other)), ("rmtree", (one,)),
-        ])  # fmt: skip
-        with suppress(OSError):  # Another client won the race.
-            await getattr(self._tree, name)(*args, timeout=60.0)
 
 
 def try_seed(seed: int) -> tuple[int, int]:
@@ -255,9 +273,7 @@ def try_seed(seed: int) -> tuple[int, int]:
                     nursery.start_soon(clients[-1].run)
             outer.cancel_scope.cancel()
         await case.settled()
-        problems, _ = await tree.check(timeout=60.0)
-        left = [one for one in problems if "space" not in one]  # only leaks are reported with this word
-        assert left == [], "who dies may leave bytes without a name, and nothing else"
+        assert await fetch_inconsistencies(tree) == []
 
     run("replicated(3)", 3, script)
     return sum(one.n_done for one in clients), sum(one.n_cut for one in clients)
