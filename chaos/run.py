@@ -19,16 +19,12 @@ from chaos.cluster import ChaosCluster
 from chaos.faults import FaultInjector
 from chaos.history import BucketHistory
 from chaos.partial_faults import EVICTED
+from chaos.recovery import RecoveryWaiter
 from chaos.schedule import LASTING, SIGNAL_KINDS, WITH_WAITING_READS, Fault, FaultStep, TargetRole
 from chaos.waiting_reads import WaitingReads
 from chaos.workload import LoadSettings, Workload, WriteGaps
 
 POLICIES = {"copies": "replicated(3)", "coded": "ec(4,2)"}
-SETTLE_SECONDS_MAX = 30.0
-REPAIR_SECONDS_MAX = 180.0
-READMISSION_SECONDS_MAX = 900.0
-"""The delay of a readmission doubles with each eviction of the node."""
-DAMAGE_CODES = {"fragments-damaged", "under-protected", "disk-put-back", "volume-waiting", "writes-lost"}
 DEFAULT_LOAD = LoadSettings()
 
 ProgressCallback = Callable[[str], None]
@@ -125,11 +121,12 @@ class _Run:
         self._verdict, self._log = verdict, log
         self._waiting_reads = WaitingReads(site.cluster, store, seed)
         self._faults = FaultInjector(site, seed, self._violate, self._waiting_reads)
+        self._recovery = RecoveryWaiter(site, store, self._violate, log)
         self._histories: dict[str, BucketHistory] = {}
         self._workloads: dict[str, Workload] = {}
 
     async def execute(self, steps: Sequence[FaultStep], load: LoadSettings) -> None:
-        await self._wait_until_live()
+        await self._recovery.wait_until_live()
         for name, policy in POLICIES.items():
             bucket = await self._store.create_bucket(name, policy=policy)
             history = self._histories[name] = BucketHistory(self._seed)
@@ -157,7 +154,7 @@ class _Run:
     async def _verify(self, numbering: BlockWorkload) -> None:
         self._log("Fault injection is complete. Restarting all daemons and reading all data back from disk.")
         await self._faults.kill_all()
-        await self._wait_until_live()
+        await self._recovery.wait_until_live()
         for workload in self._workloads.values():
             await workload.verify()
             self._verdict.n_snapshots += workload.n_snapshots
@@ -192,11 +189,11 @@ class _Run:
                 nursery.start_soon(workload.snapshot, f"during-{number}")
             nursery.start_soon(numbering.snapshot, f"during-{number}")
         await self._faults.restart_exited()
-        await self._wait_until_live()
+        await self._recovery.wait_until_live()
         if targets:
-            await self._wait_until_readmitted()
+            await self._recovery.wait_until_readmitted()
         if any(fault.kind in LASTING for fault in step.faults):
-            await self._wait_until_repaired()
+            await self._recovery.wait_until_repaired()
         gaps = {name: workload.gaps.longest_now() for name, workload in self._workloads.items()}
         result = StepResult(
             tuple(sorted(fault.kind for fault in step.faults)),
@@ -227,31 +224,6 @@ class _Run:
             targets.append(_Target(fault, node, fault.aim if node.node in roles[fault.aim] else "anyone"))
         return targets
 
-    async def _wait_until_live(self) -> None:
-        """Wait until all nodes are live. Report a violation on timeout."""
-        with trio.move_on_after(SETTLE_SECONDS_MAX):
-            while True:
-                try:
-                    status = await self._store.status(timeout=2.0)
-                    if all(node.live for node in status.nodes) and len(status.nodes) == len(self._site.nodes):
-                        return
-                except BlockStoreError as error:
-                    self._log(f"status request failed, retrying: {error}")
-                await trio.sleep(0.1)
-        self._violate(f"some nodes are still not live after {SETTLE_SECONDS_MAX:.0f} s")
-
-    async def _wait_until_readmitted(self) -> None:
-        """Wait until no node is evicted. Otherwise the next step could exceed what the policies tolerate."""
-        with trio.move_on_after(READMISSION_SECONDS_MAX):
-            while True:
-                try:
-                    if all(fact.code != EVICTED for fact in (await self._store.status()).facts):
-                        return
-                except BlockStoreError as error:
-                    self._log(f"status request failed, retrying: {error}")
-                await trio.sleep(0.5)
-        self._violate(f"a node is still evicted after {READMISSION_SECONDS_MAX:.0f} s")
-
     async def _report_evictions(self) -> bool:
         """Report each eviction since the cluster started as a violation. Return True if there was one."""
         evictions = [event.text for event in await self._store.past_events() if event.code == EVICTED]
@@ -261,28 +233,6 @@ class _Run:
         for text in evictions:
             self._violate(f"a node was evicted without a fault: {text}")
         return bool(evictions)
-
-    async def _wait_until_repaired(self) -> None:
-        """Start a scrub and wait until all damage is repaired. The clients keep running."""
-        began, wall = time.monotonic(), time.time()
-        started, pending = set[int](), "no status"
-        with trio.move_on_after(REPAIR_SECONDS_MAX):
-            while True:
-                try:
-                    disks = await self._store.scrub()
-                    if any(disk.disk not in started for disk in disks):  # A scrub skips offline nodes.
-                        started.update(disk.disk for disk in await self._store.scrub(begin=True))
-                    unread = [disk.disk for disk in disks if disk.finished <= wall]
-                    status = await self._store.status(timeout=2.0)
-                    codes = {fact.code for fact in status.facts} & DAMAGE_CODES
-                    pending = f"unscrubbed disks {unread}, repairs {status.repairs}, codes {sorted(codes)}"
-                    if disks and not (unread or status.repairs or codes):
-                        self._log(f"   repair completed in {time.monotonic() - began:.1f} s")
-                        return
-                except BlockStoreError as error:
-                    self._log(f"status request failed, retrying: {error}")
-                await trio.sleep(0.2)
-        self._violate(f"repair is incomplete after {REPAIR_SECONDS_MAX:.0f} s: {pending}")
 
     def _violate(self, text: str) -> None:
         self._verdict.violations.append(text)
