@@ -75,11 +75,14 @@ class ChaosCluster:
             node.wait_ready()
         return cluster
 
-    def _make_node(self, cluster: LocalCluster, host: int, disk: LoopDisk) -> LocalNode:
-        """Create a node by running the CLI on its host, the only place where its address can be bound."""
+    def _wrapper(self, host: int) -> tuple[str, ...]:
         assert self.lab is not None
+        return self.lab.wrapper(host)
+
+    def _make_node(self, cluster: LocalCluster, host: int, disk: LoopDisk, *options: str) -> LocalNode:
+        """Create a node by running the CLI on its host, the only place where its address can be bound."""
         listen = f"{address(host)}:{PORT}"
-        wrapper = self.lab.wrapper(host)
+        wrapper = self._wrapper(host)
         assert cluster.credentials is not None
         directory = cluster.directory / f"node-{host}"
         arguments = ["init", str(directory), "--name", "chaos", "--credentials-out", str(cluster.credentials)]
@@ -90,7 +93,7 @@ class ChaosCluster:
             arguments += ["--disk", str(disk.path)]
         command = [*wrapper, sys.executable, "-m", "blockstore_cli.main", "cluster", *arguments]
         result = subprocess.run(
-            [*command, "--listen", listen, "--zone", f"zone-{host}"],
+            [*command, "--listen", listen, "--zone", f"zone-{host}", *options],
             capture_output=True,
             text=True,
             check=False,

@@ -1,7 +1,7 @@
-"""A small ext4 file system for each node, to test full, hung and unmounted disks and power failures.
+"""A small ext4 or XFS file system for each node, to test full, hung and unmounted disks and power failures.
 
-Each is a loop device over a sparse file. A power cut uses the ext4 shutdown ioctl without flushing the log,
-after which nothing reaches the device. The next mount replays the ext4 journal, and unsynced data is gone.
+Each is a loop device over a sparse file. A power cut uses the shutdown ioctl without flushing the log,
+after which nothing reaches the device. The next mount replays the journal, and unsynced data is gone.
 `network.why_unsupported` checks the prerequisites.
 """
 
@@ -20,7 +20,8 @@ from blockstore.ids import KiB, MiB
 DISK_BYTES = 3 * 1024 * MiB
 """The size of the sparse image. A run of a few minutes fills a fifth of it."""
 
-EXT4_IOC_SHUTDOWN = 0x8004587D
+MKFS_OPTIONS = {"ext4": ("-m", "0", "-J", "size=16", "-N", "4096"), "xfs": ()}
+EXT4_IOC_SHUTDOWN = 0x8004587D  # XFS_IOC_GOINGDOWN has the same number and flags.
 WITHOUT_FLUSHING_THE_LOG = 2
 BALLAST = "ballast"
 FREE_BYTES_LEFT = 64 * KiB
@@ -37,13 +38,14 @@ class LoopDisk:
     def __init__(self, image: Path, path: Path) -> None:
         self.image, self.path = image, path
 
-    def make(self) -> None:
+    def make(self, size: int = DISK_BYTES, file_system: str = "ext4") -> None:
         with self.image.open("xb") as file:
-            file.truncate(DISK_BYTES)
-        _run("mkfs.ext4", "-q", "-m", "0", "-J", "size=16", "-N", "4096", str(self.image))
+            file.truncate(size)
+        _run(f"mkfs.{file_system}", "-q", *MKFS_OPTIONS[file_system], str(self.image))
         self.path.mkdir()
         self.mount()
-        (self.path / "lost+found").rmdir()  # a new node needs an empty directory
+        if file_system == "ext4":
+            (self.path / "lost+found").rmdir()  # a new node needs an empty directory
 
     def mount(self) -> None:
         """Mount the image with `discard`, so that deleted data also frees space on the host."""

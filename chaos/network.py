@@ -16,11 +16,13 @@ required tools.
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import subprocess
 import sys
 import tempfile
+from collections import Counter
 from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -32,7 +34,7 @@ CLIENT = 0
 
 PORT = 7440
 TOOLS = ("unshare", "nsenter", "ip", "tc", "mount", "umount", "mkfs.ext4", "fsfreeze")
-INSIDE = "BLOCKSTORE_CHAOS_LAB"
+INSIDE = "CHAOS_LAB"
 FAST, SLOW = "10gbit", "1:2"
 BURST = "1mb"
 UNUSED_MAC_ADDRESS = "02:00:00:00:ff:ff"
@@ -89,6 +91,7 @@ class NamespaceNetwork:
         assert is_inside(), "enter the private namespaces first, so that the hosts are removed on exit"
         self.hosts = tuple(range(1, n_hosts + 1))
         self._cut: set[tuple[int, int]] = set()
+        self._limits: dict[int, tuple[str, ...]] = {}
 
     def __enter__(self) -> Self:
         Path("/run/netns").mkdir(exist_ok=True)
@@ -141,7 +144,7 @@ class NamespaceNetwork:
         """Limit the combined traffic from `sender` to `receivers` to `rate`, until `fast` is called."""
         device = _device(sender)
         commands = [
-            f"qdisc add dev {device} root handle 1: htb default 1",
+            f"qdisc replace dev {device} root handle 1: htb default 1",
             f"class add dev {device} parent 1: classid 1:1 htb rate {FAST} burst {BURST} quantum 60000",
             f"class add dev {device} parent 1: classid {SLOW} htb rate {rate} quantum 60000",
         ]
@@ -152,7 +155,13 @@ class NamespaceNetwork:
         _batch(("tc", *_in(sender), "-batch", "-"), commands)
 
     def fast(self, sender: int) -> None:
-        _run("tc", *_in(sender), "qdisc", "delete", "dev", _device(sender), "root")
+        self._restore(sender, sender, _device(sender))
+
+    def _restore(self, host: int, side: int, device: str) -> None:
+        """End a fault on one side of the host's link, and keep the link's limit."""
+        _run("tc", *_in(side), "qdisc", "delete", "dev", device, "root")
+        if host in self._limits:
+            _run("tc", *_in(side), "qdisc", "add", "dev", device, "root", *self._limits[host])
 
     def set_congestion_control(self, host: int, algorithm: str) -> None:
         """Choose the host's TCP algorithm. Unlike a sysctl, a route can name any."""
@@ -164,6 +173,8 @@ class NamespaceNetwork:
         burst = "500kb" if mbits >= 1000 else "80kb"
         tbf = ("tbf", "rate", f"{mbits}mbit", "burst", burst, "latency", f"{queue_ms}ms")
         with ExitStack() as stack:
+            self._limits[host] = tbf
+            stack.callback(self._limits.pop, host)
             for side, device in ((host, _device(host)), (CLIENT, f"veth{host}")):
                 _run("tc", *_in(side), "qdisc", "add", "dev", device, "root", *tbf)
                 stack.callback(_run, "tc", *_in(side), "qdisc", "delete", "dev", device, "root")
@@ -173,7 +184,7 @@ class NamespaceNetwork:
     def dropping(self, receiver: int, filters: Sequence[str]) -> Generator[None]:
         """Silently drop the packets for `receiver` that match any of the tc-u32(8) filters."""
         device = f"veth{receiver}"
-        _run("tc", "qdisc", "add", "dev", device, "root", "handle", "1:", "htb")
+        _run("tc", "qdisc", "replace", "dev", device, "root", "handle", "1:", "htb", "default", "2")
         try:
             commands = [
                 f"class add dev {device} parent 1: classid 1:1 htb rate {FAST} quantum 60000",
@@ -183,10 +194,15 @@ class NamespaceNetwork:
                     for rule in filters
                 ),
             ]
+            if receiver in self._limits:
+                commands += [
+                    f"class add dev {device} parent 1: classid 1:2 htb rate {FAST} quantum 60000",
+                    f"qdisc add dev {device} parent 1:2 {' '.join(self._limits[receiver])}",
+                ]
             _batch(("tc", "-batch", "-"), commands)
             yield
         finally:
-            _run("tc", "qdisc", "delete", "dev", device, "root")
+            self._restore(receiver, CLIENT, device)
 
     def _point(self, links: Sequence[tuple[int, int]], hardware: Callable[[int], str]) -> None:
         for sender in sorted({sender for sender, _ in links}):
@@ -198,6 +214,18 @@ class NamespaceNetwork:
                     if source == sender
                 ],
             )
+
+
+def read_link_bytes() -> Counter[tuple[str, int]]:
+    """Return the bytes that each host has "sent" and "received", without those that tbf dropped."""
+    counts = Counter[tuple[str, int]]()
+    for link in json.loads(
+        subprocess.check_output(["ip", "-json", "-stats", "link", "show", "type", "veth"])
+    ):
+        host = int(link["ifname"].removeprefix("veth"))
+        counts["sent", host] = link["stats64"]["rx"]["bytes"]  # This is the bridge's end of the link.
+        counts["received", host] = link["stats64"]["tx"]["bytes"]
+    return counts
 
 
 def length_filters(bytes_max: int) -> list[str]:

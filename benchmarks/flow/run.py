@@ -19,13 +19,12 @@ from benchmarks.flow.testbed import (
     START_SECONDS_MAX,
     TimedOperation,
     WorkerProcess,
-    read_link_bytes,
     running_cluster,
 )
 from benchmarks.flow.worker import BUCKET, VERSION_BYTES, WorkerJob, generate_value, split_batch, with_version
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.ids import KiB
-from chaos.network import NamespaceNetwork
+from chaos.network import NamespaceNetwork, read_link_bytes
 from chaos.partial_faults import EVICTED
 
 N_BASELINE_ROUNDS = 5

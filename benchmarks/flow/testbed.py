@@ -7,7 +7,6 @@ import select
 import subprocess
 import sys
 import time
-from collections import Counter
 from collections.abc import Generator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass
@@ -65,18 +64,6 @@ def running_cluster(
             node.wait_ready()
         wait_until_settled(cluster)
         yield cluster
-
-
-def read_link_bytes() -> Counter[tuple[str, int]]:
-    """Return the bytes that each host has "sent" and "received", without those that tbf dropped."""
-    counts = Counter[tuple[str, int]]()
-    for link in json.loads(
-        subprocess.check_output(["ip", "-json", "-stats", "link", "show", "type", "veth"])
-    ):
-        host = int(link["ifname"].removeprefix("veth"))
-        counts["sent", host] = link["stats64"]["rx"]["bytes"]  # This is the bridge's end of the link.
-        counts["received", host] = link["stats64"]["tx"]["bytes"]
-    return counts
 
 
 class WorkerProcess:

@@ -1,0 +1,157 @@
+"""Measurement of the resources, and the regulation that keeps the store at its usable share."""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+import trio
+
+from blockstore import aio
+from blockstore.errors import QuorumLost, Unavailable
+from blockstore.ids import KiB, MiB, NodeId
+from blockstore.placement.reserves import usable_bytes
+from chaos.endurance.profile import BULK_VOLUMES, FIRST_HOSTS, VOLUMES, find_overhead
+from chaos.endurance.report import EnduranceReport
+from chaos.endurance.site import ModestCluster, read_device_number
+from chaos.endurance.users.base import UserProcess
+from chaos.network import read_link_bytes
+
+SAMPLE_SECONDS = 5.0
+
+
+def read_process(pid: int) -> dict[str, float]:
+    status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+    return {
+        "memory (MiB)": sum(int(status[name].split()[0]) for name in ("RssAnon", "VmSwap")) / KiB,
+        "descriptors": len(os.listdir(f"/proc/{pid}/fd")),
+        "threads": int(status["Threads"]),
+    }
+
+
+class ResourceSampler:
+    def __init__(
+        self,
+        site: ModestCluster,
+        store: aio.Store,
+        users: Mapping[str, UserProcess],
+        clients: Mapping[str, int],
+        report: EnduranceReport,
+    ) -> None:
+        """`clients` has the process IDs of the long-running clients."""
+        self._site, self._store, self._users, self._clients, self._report = (
+            site,
+            store,
+            users,
+            clients,
+            report,
+        )
+        n_per_day = max(2, round(report.profile.day_seconds / SAMPLE_SECONDS))
+        self._other_bytes: deque[float] = deque(maxlen=n_per_day)
+        self._traffic: deque[tuple[float, int, int]] = deque(maxlen=n_per_day)
+        self._sectors: dict[str, int] = {}
+        self._disk_bytes = 0
+        self._capacities: dict[NodeId, int] = {}
+        self.fill = 0.0
+        """The live and retained data, as a fraction of the usable share without the largest node."""
+
+    def sum_counters(self, name: str) -> float:
+        return float(sum(getattr(user.counters, name) for user in self._users.values()))
+
+    async def sample(self) -> None:
+        """Record what can be measured. During a fault, nodes, disks or volumes may be missing."""
+        with suppress(OSError, KeyError):
+            await trio.to_thread.run_sync(self._sample_processes)
+        with suppress(FileNotFoundError, Unavailable, QuorumLost), trio.move_on_after(4 * SAMPLE_SECONDS):
+            await self._sample_traffic()
+            await self._sample_disks()
+            await self._regulate()
+
+    def read_moved_bytes(self) -> tuple[int, int]:
+        """Return the bytes so far on the nodes' links, and those that their disks have read and written."""
+        for path in self._find_disks().values():
+            device = read_device_number(path)
+            fields = Path("/sys/dev/block", device, "stat").read_text().split()
+            sectors = int(fields[2]) + int(fields[6])
+            self._disk_bytes += 512 * max(0, sectors - self._sectors.get(device, sectors))
+            self._sectors[device] = sectors
+        return read_link_bytes().total(), self._disk_bytes
+
+    def _find_disks(self) -> dict[NodeId, Path]:
+        disks = {node.node: node.directory for node in self._site.nodes}
+        if not all(map(os.path.ismount, disks.values())):
+            raise FileNotFoundError("A disk is not mounted.")
+        return disks
+
+    def _sample_processes(self) -> None:
+        for name, pid in self._clients.items():
+            for quantity, value in read_process(pid).items():
+                self._report.record(f"{quantity}: {name}", value)
+        daemons = [read_process(node.pid) for node in self._site.nodes]
+        for quantity in daemons[0]:
+            self._report.record(f"{quantity}: largest daemon", max(daemon[quantity] for daemon in daemons))
+
+    async def _sample_traffic(self) -> None:
+        """Average over a day, which includes one backup and one pass of expiry."""
+        moved = await trio.to_thread.run_sync(self.read_moved_bytes)
+        self._traffic.append((self.sum_counters("written_bytes"), *moved))
+        written, links, disks = (
+            new - old for old, new in zip(self._traffic[0], self._traffic[-1], strict=True)
+        )
+        self._report.record("written by users (MiB)", self._traffic[-1][0] / MiB)
+        if written:
+            self._report.record("bytes moved per byte written: links", links / written)
+            self._report.record("bytes moved per byte written: disks", disks / written)
+
+    async def _sample_disks(self) -> None:
+        """Divide by what the users have stored, so that data which the store forgot to delete shows."""
+        record, status = self._report.record, await self._store.status()
+        try:
+            disks = {node: os.statvfs(path) for node, path in self._find_disks().items()}
+            copies = [
+                file.stat().st_size
+                for path in self._find_disks().values()
+                for file in path.glob("disk-*/control-copy")
+            ]
+        except OSError:  # A disk has lost power.
+            return
+        for node, disk in disks.items():
+            self._capacities.setdefault(node, disk.f_blocks * disk.f_frsize)
+        used = sum((disk.f_blocks - disk.f_bfree) * disk.f_frsize for disk in disks.values())
+        if live := sum(self._users[name].counters.live_bytes * find_overhead(name) for name in VOLUMES):
+            record("disk use per live byte", used / live)
+            reclaimable = sum(disk.reclaimable_bytes for disk in status.space)
+            record("disk use per live byte: not reclaimable", (used - reclaimable) / live)
+        record("least free space (MiB)", min(disk.f_bavail * disk.f_frsize for disk in disks.values()) / MiB)
+        record("files", sum(disk.f_files - disk.f_ffree for disk in disks.values()))
+        if copies:
+            record("control plane state (KiB)", max(copies) / KiB)
+
+    async def _regulate(self) -> None:
+        """Give the bulk users the space that the other volumes left at their peak of the last day."""
+        capacities = sorted(self._capacities.get(node.node, 0) for node in self._site.nodes)
+        if len(capacities) < len(FIRST_HOSTS) or not all(capacities):
+            return
+        stored = {name: await self._fetch_live_bytes(name) * find_overhead(name) for name in VOLUMES}
+        total = sum(stored.values()) or 1
+        bucket_share = sum(size for name, size in stored.items() if VOLUMES[name][0] == "bucket") / total
+        usable = sum(usable_bytes(capacity, bucket_share) for capacity in capacities[:-1])
+        self._other_bytes.append(total - sum(stored[name] for name in BULK_VOLUMES))
+        for name in BULK_VOLUMES:
+            share = max(MiB, usable - max(self._other_bytes)) / len(BULK_VOLUMES)
+            self._users[name].counters.goal_bytes = share / find_overhead(name)
+        self.fill = total / usable
+        self._report.record("fill of the usable share", self.fill)
+
+    async def _fetch_live_bytes(self, name: str) -> int:
+        match VOLUMES[name][0]:
+            case "block":
+                facts = await (await self._store.block_device(name)).facts()
+            case "tree":
+                facts = await (await self._store.file_tree(name)).facts()
+            case _:
+                facts = await (await self._store.bucket(name)).facts()
+        return int(facts["live_bytes"])

@@ -1,0 +1,51 @@
+"""Daily backups with the command line, and a restore of the last one."""
+
+from __future__ import annotations
+
+import os
+
+import blockstore
+from chaos.endurance.gateways import MOUNTS
+from chaos.endurance.profile import PROTECTED_VOLUMES
+from chaos.endurance.programs import BLOCKSTORE, run_program
+from chaos.endurance.users.base import EnduranceUser, check
+
+
+class BackupUser(EnduranceUser):
+    """Its `verify` must run last, because it compares with the volumes that the others have verified."""
+
+    def prepare(self) -> None:
+        os.environ["BLOCKSTORE_BACKUP_PASSPHRASE"] = "the passphrase of a test"
+        self._run("init")
+
+    def step(self) -> float:
+        self._run("run", *PROTECTED_VOLUMES)
+        self._run("prune", "--keep", "last=2", "--now", "--yes")
+        return self.settings.profile.day_seconds
+
+    def verify(self) -> None:
+        self._run("run", *PROTECTED_VOLUMES)
+        self._run("verify", "--read-data")
+        directory = self.settings.directory
+        self._run("restore", "checkpoints:/", directory / "checkpoints")
+        run_program("diff", "--recursive", directory / "checkpoints", directory / "mnt" / MOUNTS[0])
+        self._run("restore", "database:", directory / "database")
+        self._run("restore", "documents:", "restored:", "--yes")
+        with blockstore.connect() as store:
+            image, device = (directory / "database").read_bytes(), store.block_device("database")
+            check(image == device.read(0, device.size), "The restored device differs.")
+            original, restored = (
+                {entry.name: bucket.get(entry.name) for entry in bucket.list()}
+                for bucket in map(store.bucket, ("documents", "restored"))
+            )
+            check(original == restored, "The restored bucket differs.")
+            for volume in (device, store.bucket("documents"), store.file_tree("checkpoints")):
+                names = [snapshot.name for snapshot in volume.snapshots()]
+                check(
+                    len(names) == 3,
+                    f"The schedule keeps two snapshots and the backup one, but {volume} has {names}.",
+                )
+
+    def _run(self, command: str, *arguments: object) -> None:
+        repository = self.settings.directory / "repository"
+        run_program(*self.settings.source, *BLOCKSTORE, "backup", command, repository, *arguments)

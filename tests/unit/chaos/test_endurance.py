@@ -1,0 +1,57 @@
+"""The endurance test's rule for the growth of resources, and its report."""
+
+import json
+
+import pytest
+
+from chaos.endurance.growth import SLACK, find_growth
+from chaos.endurance.profile import EnduranceProfile
+from chaos.endurance.report import EnduranceReport
+
+SECONDS = 3600
+
+
+def sample(function):
+    return [(at, function(at)) for at in range(0, SECONDS, 5)]
+
+
+STEADY = {quantity: sample(lambda _: 100) for quantity in SLACK}
+
+
+@pytest.mark.parametrize("quantity", SLACK)
+def test_leak_of_one_subject_is_found(quantity):
+    leaking = {f"{quantity}: gateway": sample(lambda at: SLACK[quantity] * (5 + at / 500))}
+    [problem] = find_growth(STEADY | leaking, SECONDS)
+    assert problem.startswith(f"{quantity}: gateway")
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        lambda at: min(at, 1200),
+        lambda at: 9000 if 3000 < at < 3300 else 100,
+        lambda at: 1000 + 100 * (at > 2400),
+    ],
+    ids=["warm-up", "repair", "a tenth"],
+)
+def test_bounded_use_passes(function):
+    assert find_growth(STEADY | {"files": sample(function)}, SECONDS) == []
+
+
+def test_unmeasured_quantity_fails():
+    assert len(find_growth({}, SECONDS)) == len(SLACK)
+    assert len(find_growth(STEADY | {"files": STEADY["files"][:400]}, SECONDS)) == 1
+
+
+def test_report_marks_each_fault_in_each_plot(tmp_path):
+    report = EnduranceReport(
+        1, EnduranceProfile(), problems=["<b>"], events=[(60, "kill"), (90, "cut")], series=STEADY
+    )
+    report.write(tmp_path)
+    page = (tmp_path / "report.html").read_text()
+    assert (page.count("<polyline"), page.count("<line"), page.count("<b>")) == (
+        len(SLACK),
+        2 * len(SLACK),
+        0,
+    )
+    assert json.loads((tmp_path / "report.json").read_text())["problems"] == ["<b>"]
