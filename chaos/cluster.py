@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import time
 from contextlib import ExitStack
 from pathlib import Path
 from types import TracebackType
@@ -74,6 +75,10 @@ class ChaosCluster:
         for node in cluster.nodes:
             node.wait_ready()
         return cluster
+
+    def read_wall_clock(self) -> float:
+        """Return the time that the daemons see."""
+        return time.time()
 
     def _wrapper(self, host: int) -> tuple[str, ...]:
         assert self.lab is not None

@@ -54,7 +54,7 @@ class RecoveryWaiter:
 
     async def wait_until_repaired(self, seconds: float = REPAIR_SECONDS_MAX) -> None:
         """Start a scrub and wait until all damage is repaired. The clients keep running."""
-        began, wall = time.monotonic(), time.time()
+        began, wall = time.monotonic(), self._site.read_wall_clock()
         started, pending = set[int](), "no status"
         with trio.move_on_after(seconds):
             while True:

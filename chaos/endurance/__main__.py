@@ -74,8 +74,7 @@ def main() -> int:
     if not network.is_inside():
         network.enter(sys.argv[1:], "chaos.endurance")
     signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
-    report, output = EnduranceReport(seed, profile), Path("build", "endurance", str(seed))
-    output.mkdir(parents=True, exist_ok=True)
+    report = EnduranceReport(seed, profile)
     with tempfile.TemporaryDirectory(prefix="blockstore-endurance-") as name:
         directory = Path(name).resolve()
         directory.chmod(0o711)  # PostgreSQL runs as its own user.
@@ -84,14 +83,15 @@ def main() -> int:
             run_endurance(UserSettings(directory, seed, profile, source), report)
         except BaseException as error:
             report.problems += _describe(error)
+        report.has_ended = True
+        report.write()
         for log in directory.glob("*.log"):
-            shutil.copy(log, output)
-        report.write(output)
+            shutil.copy(log, report.directory)
     for name, value in report.totals.items():
         print(f"{name}: {value:.4g}")
     for problem in report.problems:
         print(f"VIOLATION: {problem}")
-    report.log(f"{'FAILED' if report.problems else 'Passed'}. See {output / 'report.html'}.")
+    report.log(f"{'FAILED' if report.problems else 'Passed'}. See {report.directory / 'report.html'}.")
     return int(bool(report.problems))
 
 

@@ -21,11 +21,12 @@ rect { fill: #f2f2f2; stroke: #bbb }
 
 @dataclass(slots=True)
 class EnduranceReport:
-    """Times count from `began`, when the store was full. The run has passed if `problems` is empty."""
+    """Times count from `began`, when the store was full. A run passes by ending without problems."""
 
     seed: int
     profile: EnduranceProfile
     began: float = field(default_factory=time.monotonic)
+    has_ended: bool = False
     problems: list[str] = field(default_factory=list[str])
     events: list[tuple[float, str]] = field(default_factory=list[tuple[float, str]])
     series: dict[str, TimeSeries] = field(default_factory=dict[str, TimeSeries])
@@ -43,12 +44,24 @@ class EnduranceReport:
         self.events.append((self.elapsed, event))
         self.log(event)
 
+    def fail(self, problem: str) -> None:
+        """Record a violation after which the run can continue."""
+        self.problems.append(problem)
+        self.log(f"VIOLATION: {problem}")
+
     def record(self, name: str, value: float) -> None:
         self.series.setdefault(name, []).append((self.elapsed, value))
 
-    def write(self, directory: Path) -> None:
+    @property
+    def directory(self) -> Path:
+        return Path("build", "endurance", str(self.seed))
+
+    def write(self) -> None:
+        directory = self.directory
+        directory.mkdir(parents=True, exist_ok=True)
+        result = "failed" if self.problems else "passed" if self.has_ended else "has not ended"
         (directory / "report.json").write_text(json.dumps(asdict(self)))
-        title = f"Endurance run {self.seed} {'failed' if self.problems else 'passed'}"
+        title = f"Endurance run {self.seed} {result}"
         figures = ", ".join(
             f"{name} {value:.4g}" for name, value in (asdict(self.profile) | self.totals).items()
         )

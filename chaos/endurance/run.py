@@ -13,6 +13,8 @@ import trio
 
 from blockstore import aio
 from blockstore.ids import KiB, MiB
+from blockstore.node import scrub
+from blockstore.volume.chunks import parity_pace
 from blockstore_cli.dev import wait_until_settled
 from chaos.endurance.disruptions import Disruptions
 from chaos.endurance.gateways import create_volumes, start_gateways
@@ -42,7 +44,7 @@ PHASE_SECONDS_MAX = 900.0
 STEP_SECONDS_MAX = 300.0
 QUIET_SECONDS = 15.0
 QUIET_BYTES_PER_SECOND = 256 * KiB
-"""The limit for all links together, and for all disks. It allows for heartbeats and the paced scrub."""
+"""The limit for the writes of all disks together, and for the heartbeats on each link."""
 
 
 def run_endurance(settings: UserSettings, report: EnduranceReport) -> None:
@@ -55,7 +57,7 @@ def run_endurance(settings: UserSettings, report: EnduranceReport) -> None:
         os.environ.update({f"XDG_{name}_HOME": str(directory) for name in ("CACHE", "CONFIG", "STATE")})
         create_volumes(settings.profile)
         clients = start_gateways(stack, directory, settings.source)
-        users = {name: UserProcess(stack, kind, name, settings) for name, kind in USERS.items()}
+        users = {name: UserProcess(stack, kind, name, settings, report.fail) for name, kind in USERS.items()}
         clients["dataset reader"] = users["samples"].pid
 
         async def supervise() -> None:
@@ -142,23 +144,31 @@ class _Supervisor:
             await trio.sleep(self._report.profile.day_seconds)
             self._site.set_day(day)
             written = self._sampler.sum_counters("written_bytes") / MiB
+            self._report.write()
             self._report.log(f"Day {day}: {written:.0f} MiB written, fill {self._sampler.fill:.0%}")
 
     async def _settle(self) -> None:
         while True:
             before = self._sampler.read_moved_bytes()
             await trio.sleep(QUIET_SECONDS)
-            links, disks = (
+            links, reads, writes = (
                 (new - old) / QUIET_SECONDS
                 for old, new in zip(before, self._sampler.read_moved_bytes(), strict=True)
             )
             status = await self._store.status()
-            codes = sorted({fact.code for fact in status.facts})
             self._report.log(
-                f"links {links / KiB:.0f} KiB/s, disks {disks / KiB:.0f} KiB/s, health checks {codes}"
+                f"KiB/s: links {links / KiB:.0f}, reads {reads / KiB:.0f}, writes {writes / KiB:.0f}"
             )
-            if max(links, disks) < QUIET_BYTES_PER_SECOND and not status.severity and not status.repairs:
+            n_nodes = len(self._site.nodes)
+            is_quiet = (  # Scrubs and parity checks are periodic. A byte of the latter crosses two links.
+                writes < QUIET_BYTES_PER_SECOND
+                and reads < n_nodes * (scrub.RATE_MIN + parity_pace.EXTRA_RATE)
+                and links < n_nodes * (QUIET_BYTES_PER_SECOND + 2 * parity_pace.EXTRA_RATE)
+            )
+            if is_quiet and not status.severity and not status.repairs:
                 return
+            for fact in status.facts:
+                self._report.log(f"   {fact.what}")
 
     @contextmanager
     def _phase(self, title: str) -> Generator[None]:

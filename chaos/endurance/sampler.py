@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections import deque
+import re
+from collections import Counter, deque
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -13,6 +14,7 @@ import trio
 from blockstore import aio
 from blockstore.errors import QuorumLost, Unavailable
 from blockstore.ids import KiB, MiB, NodeId
+from blockstore.node.disk.slots_driver import FILES_OPEN_MAX, FOLDER
 from blockstore.placement.reserves import usable_bytes
 from chaos.endurance.profile import BULK_VOLUMES, FIRST_HOSTS, VOLUMES, find_overhead
 from chaos.endurance.report import EnduranceReport
@@ -21,13 +23,31 @@ from chaos.endurance.users.base import UserProcess
 from chaos.network import read_link_bytes
 
 SAMPLE_SECONDS = 5.0
+READ_COLUMN, WRITE_COLUMN = 2, 6
+"""The counts of sectors in a block device's `stat` file."""
+
+
+def count_descriptors(pid: int) -> tuple[int, int]:
+    """Count the descriptors outside and inside a disk's cache of open files, which fills up after a start.
+
+    The cache accounts for at most two descriptors of each of `FILES_OPEN_MAX` existing fragment files.
+    """
+    targets = Counter[str]()
+    for link in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            targets[os.readlink(link)] += 1
+    cached = [min(2, count) for target, count in targets.items() if re.search(rf"/{FOLDER}/\d+$", target)]
+    n_cached = sum(cached[:FILES_OPEN_MAX])
+    return targets.total() - n_cached, n_cached
 
 
 def read_process(pid: int) -> dict[str, float]:
+    n_descriptors, n_cached = count_descriptors(pid)
     status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
     return {
         "memory (MiB)": sum(int(status[name].split()[0]) for name in ("RssAnon", "VmSwap")) / KiB,
-        "descriptors": len(os.listdir(f"/proc/{pid}/fd")),
+        "descriptors": n_descriptors,
+        **({"descriptors of cached files": n_cached} if n_cached else {}),
         "threads": int(status["Threads"]),
     }
 
@@ -52,8 +72,10 @@ class ResourceSampler:
         n_per_day = max(2, round(report.profile.day_seconds / SAMPLE_SECONDS))
         self._other_bytes: deque[float] = deque(maxlen=n_per_day)
         self._traffic: deque[tuple[float, int, int]] = deque(maxlen=n_per_day)
-        self._sectors: dict[str, int] = {}
-        self._disk_bytes = 0
+        self._sectors: dict[tuple[str, int], int] = {}
+        self._disk_bytes = {READ_COLUMN: 0, WRITE_COLUMN: 0}
+        self._codes: set[str] = set()
+        self._idle_at = 0.0, 0.0
         self._capacities: dict[NodeId, int] = {}
         self.fill = 0.0
         """The live and retained data, as a fraction of the usable share without the largest node."""
@@ -70,15 +92,18 @@ class ResourceSampler:
             await self._sample_disks()
             await self._regulate()
 
-    def read_moved_bytes(self) -> tuple[int, int]:
+    def read_moved_bytes(self) -> tuple[int, int, int]:
         """Return the bytes so far on the nodes' links, and those that their disks have read and written."""
         for path in self._find_disks().values():
             device = read_device_number(path)
             fields = Path("/sys/dev/block", device, "stat").read_text().split()
-            sectors = int(fields[2]) + int(fields[6])
-            self._disk_bytes += 512 * max(0, sectors - self._sectors.get(device, sectors))
-            self._sectors[device] = sectors
-        return read_link_bytes().total(), self._disk_bytes
+            for column in self._disk_bytes:
+                sectors = int(fields[column])
+                self._disk_bytes[column] += 512 * max(
+                    0, sectors - self._sectors.get((device, column), sectors)
+                )
+                self._sectors[device, column] = sectors
+        return read_link_bytes().total(), self._disk_bytes[READ_COLUMN], self._disk_bytes[WRITE_COLUMN]
 
     def _find_disks(self) -> dict[NodeId, Path]:
         disks = {node.node: node.directory for node in self._site.nodes}
@@ -87,17 +112,22 @@ class ResourceSampler:
         return disks
 
     def _sample_processes(self) -> None:
+        uptime, idle = map(float, Path("/proc/uptime").read_text().split())
+        self._report.record("idle cores", (idle - self._idle_at[1]) / (uptime - self._idle_at[0]))
+        self._idle_at = uptime, idle
         for name, pid in self._clients.items():
             for quantity, value in read_process(pid).items():
                 self._report.record(f"{quantity}: {name}", value)
         daemons = [read_process(node.pid) for node in self._site.nodes]
         for quantity in daemons[0]:
-            self._report.record(f"{quantity}: largest daemon", max(daemon[quantity] for daemon in daemons))
+            self._report.record(
+                f"{quantity}: largest daemon", max(daemon.get(quantity, 0) for daemon in daemons)
+            )
 
     async def _sample_traffic(self) -> None:
         """Average over a day, which includes one backup and one pass of expiry."""
-        moved = await trio.to_thread.run_sync(self.read_moved_bytes)
-        self._traffic.append((self.sum_counters("written_bytes"), *moved))
+        link_bytes, *disk_bytes = await trio.to_thread.run_sync(self.read_moved_bytes)
+        self._traffic.append((self.sum_counters("written_bytes"), link_bytes, sum(disk_bytes)))
         written, links, disks = (
             new - old for old, new in zip(self._traffic[0], self._traffic[-1], strict=True)
         )
@@ -109,6 +139,9 @@ class ResourceSampler:
     async def _sample_disks(self) -> None:
         """Divide by what the users have stored, so that data which the store forgot to delete shows."""
         record, status = self._report.record, await self._store.status()
+        if (codes := {fact.code for fact in status.facts}) != self._codes:
+            self._codes = codes
+            self._report.log(f"   health checks: {', '.join(sorted(codes)) or 'none'}")
         try:
             disks = {node: os.statvfs(path) for node, path in self._find_disks().items()}
             copies = [

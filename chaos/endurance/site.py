@@ -55,6 +55,9 @@ class ModestCluster(ChaosCluster):
         with self._calendar.open("r+b") as file:
             file.write(bytes([day]))
 
+    def read_wall_clock(self) -> float:
+        return super().read_wall_clock() + 86_400 * self._calendar.read_bytes()[0]
+
     def add_node(self, host: int, replaced: LocalNode | None = None) -> None:
         """Create and start the node of an unused host, optionally in the place of a dead node."""
         assert self.lab is not None

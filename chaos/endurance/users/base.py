@@ -11,9 +11,11 @@ import multiprocessing
 import os
 import random
 import signal
+import threading
 import time
 import traceback
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -43,6 +45,10 @@ class UserCounters(ctypes.Structure):
     )
 
 
+class SurvivedError(NamedTuple):
+    text: str
+
+
 class SeededValue(NamedTuple):
     seed: int
     size: int
@@ -57,9 +63,12 @@ def check(condition: bool, violation: str) -> None:
 
 
 class EnduranceUser(ABC):
-    def __init__(self, name: str, settings: UserSettings, counters: UserCounters, stack: ExitStack) -> None:
+    def __init__(
+        self, name: str, settings: UserSettings, counters: UserCounters, stack: ExitStack, pipe: Connection
+    ) -> None:
         self.name, self.settings, self.counters, self.stack = name, settings, counters, stack
         self.rng = random.Random(f"{settings.seed} {name}")
+        self._pipe, self._pipe_lock = pipe, threading.Lock()
 
     @abstractmethod
     def prepare(self) -> None: ...
@@ -75,6 +84,11 @@ class EnduranceUser(ABC):
     def verify(self) -> None:
         """Check all data. The daemons have been killed and restarted since the last step."""
 
+    def report_error(self, error: str) -> None:
+        """Make the run fail, but let it continue, so that it can find more. This is thread-safe."""
+        with self._pipe_lock:
+            self._pipe.send(SurvivedError(error))
+
     def draw_value(self, size_min: int, size_max: int) -> SeededValue:
         """Return a new value, which counts as written and live."""
         value = SeededValue(self.rng.getrandbits(64), self.rng.randint(size_min, size_max))
@@ -87,8 +101,14 @@ class UserProcess:
     """The supervisor's handle of a user, whose programs are killed when `stack` closes."""
 
     def __init__(
-        self, stack: ExitStack, kind: type[EnduranceUser], name: str, settings: UserSettings
+        self,
+        stack: ExitStack,
+        kind: type[EnduranceUser],
+        name: str,
+        settings: UserSettings,
+        on_error: Callable[[str], None],
     ) -> None:
+        self._on_error = on_error
         context = multiprocessing.get_context("spawn")
         self.name, self.counters = name, context.RawValue(UserCounters)
         self._pipe, other_end = context.Pipe()
@@ -107,8 +127,11 @@ class UserProcess:
 
     async def wait(self) -> None:
         """Wait until the user has prepared, stopped or verified, and raise its failure."""
-        await trio.lowlevel.wait_readable(self._pipe)
-        failure = self._pipe.recv()
+        while True:
+            await trio.lowlevel.wait_readable(self._pipe)
+            if not isinstance(failure := self._pipe.recv(), SurvivedError):
+                break
+            self._on_error(f"The user {self.name} got an error: {failure.text}")
         check(not failure, f"The user {self.name} failed: {failure}")
 
     def _kill(self) -> None:
@@ -125,7 +148,7 @@ def _serve(
     os.chdir(settings.directory)
     with ExitStack() as stack:
         try:
-            user = kind(name, settings, counters, stack)
+            user = kind(name, settings, counters, stack, pipe)
             user.prepare()
             pipe.send("")
             due = time.monotonic()

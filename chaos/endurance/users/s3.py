@@ -24,14 +24,6 @@ LOG_DAYS_MAX = 6
 """A log is due after two days at most. The rest allows for passes that fail during faults."""
 
 
-def _check_attempt(response: Any, caught_exception: Exception | None, operation: Any, **_: object) -> None:
-    """Keep retries from hiding errors. The guide announces only status 503 for a put."""
-    check(caught_exception is None, f"{operation.name} raised {caught_exception!r}")
-    status = response[0].status_code
-    is_announced = status == 503 and operation.name in ("PutObject", "UploadPart")
-    check(status < 500 or is_announced, f"{operation.name} returned {status}: {response[1].get('Error')}")
-
-
 class S3User(EnduranceUser):
     """The only writer of a bucket. `objects` is its expected content, oldest key first."""
 
@@ -39,7 +31,7 @@ class S3User(EnduranceUser):
         self.s3 = boto3.client(
             "s3", "us-east-1", endpoint_url=f"http://{S3_ADDRESS}", config=Config(proxies={})
         )
-        self.s3.meta.events.register_first("needs-retry.s3", _check_attempt)
+        self.s3.meta.events.register_first("needs-retry.s3", self._check_attempt)
         self.objects: dict[str, SeededValue] = {}
 
     def verify(self) -> None:
@@ -77,6 +69,17 @@ class S3User(EnduranceUser):
     def fetch_keys(self) -> list[str]:
         pages = self.s3.get_paginator("list_objects_v2").paginate(Bucket=self.name)
         return [entry["Key"] for page in pages for entry in page.get("Contents", ())]
+
+    def _check_attempt(
+        self, response: Any, caught_exception: Exception | None, operation: Any, **_: object
+    ) -> None:
+        """Keep retries from hiding errors. The guide announces only status 503 for a put."""
+        if caught_exception is not None:
+            self.report_error(f"{operation.name} raised {caught_exception!r}")
+        elif (status := response[0].status_code) == 503 and operation.name in ("PutObject", "UploadPart"):
+            print(f"{time.strftime('%T')} {self.name} retries a put: {response[1].get('Error')}", flush=True)
+        elif status >= 500:
+            self.report_error(f"{operation.name} returned {status}: {response[1].get('Error')}")
 
 
 class BulkUser(S3User):

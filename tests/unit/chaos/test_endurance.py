@@ -1,12 +1,16 @@
 """The endurance test's rule for the growth of resources, and its report."""
 
 import json
+from contextlib import ExitStack
+from subprocess import PIPE, Popen
 
 import pytest
 
+from blockstore.node.disk.slots_driver import file_name
 from chaos.endurance.growth import SLACK, find_growth
 from chaos.endurance.profile import EnduranceProfile
 from chaos.endurance.report import EnduranceReport
+from chaos.endurance.sampler import count_descriptors
 
 SECONDS = 3600
 
@@ -43,15 +47,30 @@ def test_unmeasured_quantity_fails():
     assert len(find_growth(STEADY | {"files": STEADY["files"][:400]}, SECONDS)) == 1
 
 
-def test_report_marks_each_fault_in_each_plot(tmp_path):
+def test_report_marks_each_fault_in_each_plot(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
     report = EnduranceReport(
         1, EnduranceProfile(), problems=["<b>"], events=[(60, "kill"), (90, "cut")], series=STEADY
     )
-    report.write(tmp_path)
-    page = (tmp_path / "report.html").read_text()
+    report.write()
+    page = (report.directory / "report.html").read_text()
     assert (page.count("<polyline"), page.count("<line"), page.count("<b>")) == (
         len(SLACK),
         2 * len(SLACK),
         0,
     )
-    assert json.loads((tmp_path / "report.json").read_text())["problems"] == ["<b>"]
+    assert json.loads((report.directory / "report.json").read_text())["problems"] == ["<b>"]
+
+
+def test_only_two_descriptors_of_an_existing_fragment_file_count_as_cached(tmp_path):
+    (path := tmp_path / file_name(1)).parent.mkdir()
+    with ExitStack() as stack:
+        descriptors = [stack.enter_context(path.open("ab")).fileno() for _ in range(5)]
+        process = stack.enter_context(
+            Popen(["cat"], stdin=PIPE, stdout=PIPE, bufsize=0, pass_fds=descriptors)
+        )
+        process.stdin.write(b"x")
+        assert process.stdout.read(1) == b"x"
+        assert count_descriptors(process.pid) == (6, 2)
+        path.unlink()
+        assert count_descriptors(process.pid) == (8, 0)
