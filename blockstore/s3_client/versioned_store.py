@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NoReturn
 
-from blockstore.errors import BlockStoreError, NotFound, PermissionDenied
+from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, PermissionDenied
 from blockstore.runtime.interfaces import Buffer
 from blockstore.runtime.object_store import ObjectStore, StoredFile
 from blockstore.s3_client.connection import S3Connection
@@ -92,7 +92,7 @@ def keeps_deleted(files: ObjectStore) -> bool:
     """Return True if the store is known to keep deleted files as noncurrent versions."""
     try:
         return isinstance(files, BucketStore) and bool(fetch_versioning_status(files.connection))
-    except PermissionDenied:
+    except (PermissionDenied, NotFound, InvalidRequest):
         return False
 
 

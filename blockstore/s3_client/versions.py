@@ -86,10 +86,12 @@ def _sort_newest_first(versions: list[S3Version]) -> list[S3Version]:
 
 
 def fetch_versioning_status(s3: S3Connection) -> str:
-    """Return "Enabled" or "Suspended", or "" if the bucket was never versioned."""
+    """Return "Enabled" or "Suspended", or "" if the bucket was never versioned or cannot be."""
     try:
         return _fetch_document(s3, "", {"versioning": ""}, "the state of versioning").findtext("Status", "")
-    except (NotFound, InvalidRequest):
+    except InvalidRequest as error:
+        if find_error_code(error) != "NotImplemented":
+            raise
         return ""
 
 

@@ -1,4 +1,4 @@
-"""Only a server's explicit answer means that a bucket has no Object Lock."""
+"""Only a server's explicit answer means that a bucket has no Object Lock or no versions."""
 
 import pytest
 
@@ -24,6 +24,12 @@ def test_explicit_answer_means_no_lock():
 
 
 @pytest.mark.parametrize(("status", "code"), [(404, ""), (404, "NoSuchBucket"), (400, "InvalidArgument")])
-def test_other_refusal_is_raised():
+@pytest.mark.parametrize("fetch", [versions.fetch_lock_configuration, versions.fetch_versioning_status])
+def test_other_refusal_is_raised(fetch):
     with pytest.raises((InvalidRequest, NotFound)):
-        versions.fetch_lock_configuration(None)
+        fetch(None)
+
+
+@pytest.mark.parametrize(("status", "code"), [(501, "NotImplemented")])
+def test_explicit_answer_means_no_versions():
+    assert versions.fetch_versioning_status(None) == ""
