@@ -91,6 +91,8 @@ _WAIT_SECONDS = 0.002
 _CHECK_SECONDS = 0.05
 _PAUSE_SECONDS_MIN = 0.02
 _PAUSE_SECONDS_MAX = 0.3
+_OVERLOAD_PAUSE_SECONDS_MAX = 3.0
+"""The limit once `FAILURES_MAX` chunks have ended early, because each new chunk adds load."""
 _GRACE_SECONDS = 0.05
 """Extra time to collect responses that arrived while this process was paused."""
 _SPARE_SHARDS_MAX = 16
@@ -229,21 +231,22 @@ class DataWriter:
             elif chunk.error is not None:
                 n_failures += 1
                 failure_detail = f" The last attempt failed: {chunk.error}"
+                is_overloaded = n_failures >= FAILURES_MAX and isinstance(chunk.error, _CHUNK_ENDED)
                 if n_failures == 1:
                     give_up_at = float(deadline)  # Appends that a seal discards would keep extending it.
-                elif (
-                    n_failures >= FAILURES_MAX
-                    and isinstance(chunk.error, _CHUNK_ENDED)
-                    and self._caller.now() >= give_up_at
-                ):
+                elif is_overloaded and self._caller.now() >= give_up_at:
                     raise self._timeout_error(view, position, failure_detail)
                 if n_failures >= FAILURES_MAX and not _is_transient(chunk.error):
                     raise chunk.error
                 if n_failures > 1:  # the first failure is the ordinary loss of a member
-                    pause = backoff_delay(
-                        n_failures, _PAUSE_SECONDS_MIN, _PAUSE_SECONDS_MAX, self._rng.random
+                    longest = _PAUSE_SECONDS_MAX
+                    if is_overloaded:
+                        longest = min(
+                            _OVERLOAD_PAUSE_SECONDS_MAX, max(longest, give_up_at - self._caller.now())
+                        )
+                    await self._caller.sleep(
+                        backoff_delay(n_failures, _PAUSE_SECONDS_MIN, longest, self._rng.random)
                     )
-                    await self._caller.sleep(pause)
         return tuple(extents)
 
     async def _wait_for_other_appends(self, chunk: _Chunk, deadline: Deadline) -> None:

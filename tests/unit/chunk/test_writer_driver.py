@@ -279,6 +279,14 @@ def test_chunks_that_end_early_are_retried_until_the_deadline(refusal):
     assert extent.length == 1000
 
 
+def test_retries_slow_down_while_chunks_end_early():
+    cluster = refusing_cluster(FragmentSealed(0))
+    with pytest.raises(DeadlineExceeded):
+        drive(writer_of(cluster, 1, 2).write(b"x" * 1000, 60.0))
+    assert cluster.n_grants < 50
+    assert cluster.now() < 60.5
+
+
 def test_discarded_appends_do_not_extend_the_default_deadline_forever():
     cluster = refusing_cluster(FragmentSealed(0), until=100)
 
