@@ -17,6 +17,7 @@ from blockstore.ids import ChunkId, DiskId, NodeId, VolumeId
 from blockstore.runtime.interfaces import Caller, Clock, Network
 from blockstore.volume.chunks.flatten_admission import DiskHeadroom, FlattenQueue
 from blockstore.volume.chunks.floors_driver import FloorRecorder
+from blockstore.volume.chunks.parity_pace import ParityPace
 from blockstore.volume.chunks.pressure_driver import SpaceCoordinator
 from blockstore.volume.lsm.block_cache import BlockCache
 from blockstore.volume.memory.budget_driver import NodeMemory
@@ -69,6 +70,7 @@ class OwnerServices:
     may_be_mounted: Callable[[VolumeId], bool]
     flatten_queue: FlattenQueue = field(default_factory=FlattenQueue)
     """The queue of this node's clones that wait to be flattened."""
+    parity_pace: ParityPace = field(default_factory=ParityPace)
     is_embedded: bool = False
     """Whether the node is an embedded store, whose disks cannot return while it is open."""
     is_read_only: bool = False

@@ -20,7 +20,7 @@ from blockstore.codec.messages import CompareFragments
 from blockstore.codec.wire.general_messages import check_response
 from blockstore.config import OPERATION_SECONDS, SCRUB_SECONDS
 from blockstore.errors import BlockStoreError
-from blockstore.ids import ChunkId, MiB
+from blockstore.ids import ChunkId
 from blockstore.runtime.deadlines import Attempt
 from blockstore.volume.chunks.disk_selection import NO_DISK
 from blockstore.volume.chunks.node_services import OwnerServices
@@ -31,11 +31,6 @@ log = logging.getLogger("blockstore.volume")
 
 FIRST_SECONDS = 60.0
 """Delay after the takeover, when the owner has more urgent work."""
-RATE_MIN = MiB
-"""Minimum bytes per second over all fragments.
-
-A small volume finishes early and waits for the next period.
-"""
 
 
 class ParityCheckTask:
@@ -56,12 +51,12 @@ class ParityCheckTask:
         await trio.sleep(FIRST_SECONDS)
         while True:
             began = self._services.clock.now()
-            rate = max(self._table.totals()["disk_bytes"] / SCRUB_SECONDS, RATE_MIN)
+            volume_bytes = self._table.totals()["disk_bytes"]
             for chunk in self._table.shuffled(self._rng):
-                entry = self._table.find(chunk)
-                if entry is not None:
+                now = self._services.clock.now()
+                await trio.sleep(self._services.parity_pace.reserve(self._n_bytes(chunk), volume_bytes, now))
+                if (entry := self._table.find(chunk)) is not None:
                     await self._compare(chunk, entry)
-                    await trio.sleep(self._n_bytes(chunk) / rate)
             await trio.sleep(max(FIRST_SECONDS, began + SCRUB_SECONDS - self._services.clock.now()))
 
     def _n_bytes(self, chunk: ChunkId) -> int:

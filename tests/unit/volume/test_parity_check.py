@@ -16,15 +16,16 @@ from blockstore.errors import Unavailable
 from blockstore.ids import ChunkId, DiskId
 from blockstore.runtime.interfaces import Payload, RpcResponse
 from blockstore.volume.chunks.node_services import OwnerServices
+from blockstore.volume.chunks.parity_pace import EXTRA_RATE, ParityPace
 from blockstore.volume.chunks.repair import RepairPlanner
-from blockstore.volume.maintenance.parity_check import ParityCheckTask
+from blockstore.volume.maintenance.parity_check import FIRST_SECONDS, ParityCheckTask
 from tests.unit.volume.test_repair import VOLUME, chunk, table
 
 
 class Nodes:
     """Fake nodes: disk n is at address n, and silent disks do not respond."""
 
-    def __init__(self, **disks_by_chunk: tuple[int, ...]) -> None:
+    def __init__(self, pace=None, **disks_by_chunk: tuple[int, ...]) -> None:
         self.table = table(**disks_by_chunk)
         self.repairs = RepairPlanner(VOLUME, self.table)
         self.differing: dict[ChunkId, tuple[int, ...]] = {}
@@ -36,6 +37,7 @@ class Nodes:
             clock=SimpleNamespace(now=trio.current_time),
             nodes=SimpleNamespace(address_of_disk=lambda disk: None if disk in self.silent else disk),
             caller=self,
+            parity_pace=pace or ParityPace(),
             control=SimpleNamespace(event=lambda kind, text: self.events.append(text)),
         )
         self.task = ParityCheckTask(cast("OwnerServices", world), self.table, self.repairs, random.Random(1))
@@ -96,3 +98,21 @@ async def test_unresponsive_node_does_not_block_other_checks(autojump_clock: tri
     nodes.silent = {3}
     await nodes.compare_for(100)
     assert nodes.asked == [chunk(2)]
+
+
+async def test_volumes_of_a_node_share_the_extra_rate(autojump_clock):
+    pace = ParityPace()
+    volumes = [Nodes(pace, c1=(1, 2, 3)) for _ in range(100)]
+    chunk_seconds = 3 * volumes[0].table.find(chunk(1)).length / EXTRA_RATE
+    async with trio.open_nursery() as nursery:
+        for volume in volumes:
+            nursery.start_soon(volume.compare_for, FIRST_SECONDS + 9.5 * chunk_seconds)
+    assert sum(len(volume.asked) for volume in volumes) == 10
+
+
+def test_large_volume_is_checked_within_the_period_however_long_the_queue():
+    pace, now = ParityPace(), 0.0
+    pace.reserve(10**15, 10**15, now)
+    for _ in range(1000):
+        now += pace.reserve(10**10, 10**13, now)
+    assert now == pytest.approx(SCRUB_SECONDS)
