@@ -73,6 +73,7 @@ async def join_node(
         existing = views.node_by_fingerprint(fingerprint) if fingerprint else None
         if existing is not None and existing.incarnation == 0:
             return None  # a retry after a lost response: the node has not started yet
+        commands.check_joining_level(views, message.level)
         removals = approve_removals()
         joining = commands.join_node(
             views,

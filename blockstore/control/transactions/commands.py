@@ -404,6 +404,15 @@ def check_machine(name: str) -> None:
         )
 
 
+def check_joining_level(views: Views, level: int) -> None:
+    """Raise InvalidRequest if a new node could not read what the cluster may already have written."""
+    if level < views.common_level():
+        raise InvalidRequest(
+            f"This node runs an older release (feature level {level}) than all members of the cluster "
+            f"(level {views.common_level()}). Upgrade the node, then join again."
+        )
+
+
 def join_node(
     views: Views,
     *,
@@ -445,6 +454,9 @@ def join_node(
                     f"If that node is dead, pass `--replace {member.node}` to take its place."
                 )
     draft = TransactionBuilder(views)
+    oldest = min(views.nodes(), key=lambda member: member.level, default=None)
+    if oldest is not None and oldest.level <= level < LEVEL:
+        draft.rely_on(node_key(oldest.node))  # Its upgrade must not overtake `check_joining_level`.
     node = NodeId(draft.take_ids("node", 1)[0])
     record = _node_record(node, 0, listening, zone, fingerprint, "active", level)
     machine = machine if replaced_nodes else _recordable_machine(views, machine)  # No older member remains.

@@ -5,6 +5,7 @@ import trio
 from blockstore.codec.wire.control_messages import JoinNode
 from blockstore.ids import GiB, MiB
 from blockstore.runtime.interfaces import Address
+from tests.support.simulation.administrator import admit_older_nodes
 from tests.support.simulation.scenario import run
 
 
@@ -14,7 +15,8 @@ def test_canceled_write_is_resolved_after_an_old_node_has_joined():
         case.cluster.world.machine("old", address=Address("10.0.1.1", 7440))
         request = case.store._cluster.next_request()
         join = JoinNode(b"", "10.0.1.1", 7440, 7441, "", "old", b"", ("old",), (GiB,), request)
-        await case.store._control(join, 5.0)
+        with admit_older_nodes():
+            await case.store._control(join, 5.0)
         with trio.move_on_after(0.0001) as writing:
             await device.write(0, b"a" * 4096)
         assert writing.cancelled_caught

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from unittest.mock import patch
 
 import trio
 from msgspec.structs import replace
@@ -15,6 +16,7 @@ from msgspec.structs import replace
 from blockstore.aio import Store
 from blockstore.codec.feature_level import LEVEL
 from blockstore.codec.wire.control_messages import JoinNode, JoinResponse, NodeStatus
+from blockstore.control.transactions import commands
 from blockstore.errors import InvalidRequest, LastCopy, NotFound
 from blockstore.ids import GiB
 from blockstore.placement.policy import Policy
@@ -52,7 +54,7 @@ class SimOperator:
         """
         self.n_drained = self.n_removed = self.n_serviced = 0
         """Counts of nodes drained temporarily, removed, and stopped for service."""
-        self.joining_level = 0
+        self.joining_level = LEVEL
         """The feature level of the nodes that join and never start."""
         self.destroy_lock = trio.Lock()
         """Serializes actions that destroy the contents of a disk."""
@@ -233,3 +235,8 @@ class SimOperator:
             self._log_fault(sim_node, "dies, and is removed")
             self._cluster.scrap(sim_node)
             return True
+
+
+def admit_older_nodes():
+    """Let joins lower the feature level, as the members of release 0.4.0 and older do."""
+    return patch.object(commands, "check_joining_level", lambda *_: None)

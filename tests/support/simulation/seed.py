@@ -12,7 +12,6 @@ import trio
 
 from blockstore import aio
 from blockstore.admin.stored_policy import pin_stored_domain
-from blockstore.codec.feature_level import LEVEL
 from blockstore.config import CONTROL_COPY_SECONDS_MIN
 from blockstore.errors import BlockStoreError
 from blockstore.models.block import BLOCK_BYTES
@@ -21,7 +20,7 @@ from chaos.block_workload import BlockWorkload
 from chaos.history import BucketHistory
 from chaos.workload import LoadSettings
 from tests.support.simulation import idle_phases, settings
-from tests.support.simulation.administrator import SimOperator
+from tests.support.simulation.administrator import SimOperator, admit_older_nodes
 from tests.support.simulation.clones import CloneWorkload
 from tests.support.simulation.cluster import SimCluster, SimNode
 from tests.support.simulation.control_loss import lose_control, recover_control
@@ -146,7 +145,7 @@ def run_seed(
         + f"; settings: {', '.join(f'{name}={value}' for name, value in drawn.items()) or 'as in daemons'}"
     )
     file_times = patch("time.time_ns", itertools.count(10**18).__next__)  # Trees read the real clock.
-    with settings.applied(drawn), capture_product_log(listener) as logs, file_times:
+    with settings.applied(drawn), capture_product_log(listener) as logs, file_times, admit_older_nodes():
         run_simulated(
             seed, lambda: _Seed(seed, rng, n_nodes, plan, n_operations, outcome, listener, logs).run()
         )
@@ -299,8 +298,8 @@ class _Seed:
             faults = ClusterFaultInjector(
                 self._cluster, self._plan, self._watch, store, bucket_policies, world.fork()
             )
-            if self._tree_workloads:
-                faults.administrator.joining_level = LEVEL  # Release 0.1.0 has no trees.
+            if not self._tree_workloads:  # Release 0.1.0 has no trees.
+                faults.administrator.joining_level = 0
             if self._slow_disk.has_waiters:
                 nursery.start_soon(self._slow_disk.begin)
             put_backs = RestoreInjector(self._cluster, self._seed)

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 
 import trio
 
+from blockstore.codec.feature_level import LEVEL
 from blockstore.codec.files.control_record import ClusterRecord, CredentialRecord, NodeRecord, VolumeRecord
 from blockstore.codec.messages import CreateVolume, JoinNode, JoinResponse, Ok, Ping, View, WireMessage
 from blockstore.control.bootstrap import bootstrap_cluster, bootstrap_node
@@ -109,7 +110,7 @@ class SimControlCluster:
     async def join(self, number: int, through: int = 1, *, start: bool = True) -> None:
         machine = self._machine(number)
         at = machine.listening
-        message = JoinNode(b"", at.host, at.port, at.bus_port, "", "", b"", (), (GiB,), self.request())
+        message = JoinNode(b"", at.host, at.port, at.bus_port, "", "", b"", (), (GiB,), self.request(), LEVEL)
         connection = self.network.as_peer(ADMIN, "admin").channel(self.machines[through].address)
         response = await connection.call(message, (), self.clock.now() + 10)
         assert isinstance(response.message, JoinResponse)

@@ -108,7 +108,8 @@ async def test_each_change_leaves_one_event_that_survives_restarts(autojump_cloc
         await sim.until(lambda: all(control.has_started for control in sim.running))
         events = (await sim.ask(2, FetchAuditTrail())).events
         # Without TLS, events name no credential.
-        assert [(event.code, event.credential) for event in events] == [(code, "") for code, _ in steps]
+        codes = ["node-joined", "node-joined", *(code for code, _ in steps)]
+        assert [(event.code, event.credential) for event in events] == [(code, "") for code in codes]
         assert all(event.text.isprintable() and not event.access_key for event in events)
         assert not sim.running[0].views.delete_logging()
 

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from blockstore import config
+from blockstore.codec.feature_level import LEVEL
 from blockstore.codec.files.control_record import JournalChunk, encode_record
 from blockstore.codec.frame import BusWire
 from blockstore.codec.messages import (
@@ -250,7 +251,7 @@ async def test_concurrent_changes_are_limited(
 
 async def test_unstarted_node_is_removed_immediately(autojump_clock: MockClock) -> None:
     async with sim_cluster(2) as cluster:
-        join = JoinNode(b"", "10.0.0.1", 7009, 8009, "", "", b"", (), (GiB,), cluster.request())
+        join = JoinNode(b"", "10.0.0.1", 7009, 8009, "", "", b"", (), (GiB,), cluster.request(), LEVEL)
         joined = await cluster.ask(1, join)
         assert isinstance(joined, JoinResponse)
         await cluster.ask(1, ChangeNode(joined.node, "gone", cluster.request()))

@@ -9,6 +9,7 @@ import trio
 from msgspec.structs import replace
 
 from blockstore.codec.credential import create_authority
+from blockstore.codec.feature_level import LEVEL
 from blockstore.codec.files.control_record import Transaction, encode_record
 from blockstore.codec.join_credential import JoinCredential, issue_join_credential
 from blockstore.codec.messages import (
@@ -45,7 +46,7 @@ async def create(cluster: SimControlCluster, name: str = "new") -> None:
 
 def request_of(cluster: SimControlCluster, machine: int, name: str = "new") -> JoinNode:
     at = f"10.0.1.{machine}", 7440, 7441, "", "", b"%040d" % machine
-    return JoinNode(join_credential(name).node.der, *at, (), (GiB,), cluster.request(), 4)
+    return JoinNode(join_credential(name).node.der, *at, (), (GiB,), cluster.request(), LEVEL)
 
 
 async def send_request(

@@ -8,7 +8,6 @@ import random
 import trio
 
 from blockstore.admin.stored_policy import pin_stored_domain
-from blockstore.codec.feature_level import LEVEL
 from tests.support.simulation import idle_phases, settings
 from tests.support.simulation.bootstrap import DISK
 from tests.support.simulation.cluster import SimCluster
@@ -98,7 +97,6 @@ class _SpaceSeed:
             self._faults = ClusterFaultInjector(
                 cluster, plan.faults, self._watch, store, policies, self._world.fork()
             )
-            self._faults.administrator.joining_level = LEVEL  # The invariant excludes older releases.
             nursery.start_soon(self._monitor, nursery.cancel_scope)
             await self._wait_until_up()
             for filled in sorted(clients.volumes, key=lambda filled: not filled.plan.is_idle):
