@@ -28,6 +28,8 @@ CONTENDER_SECONDS = 1.0
 """How long a silent node counts as waiting for the lease or for headroom."""
 REPAIR_DEMAND_SECONDS = 15.0
 """How long writers leave space for a repair that was refused. Its owner retries several times meanwhile."""
+TURN_SECONDS = 10.0
+"""While repairs keep being refused, they take turns with writers. A rebuild can last for hours."""
 
 
 class SpaceUse(Enum):
@@ -60,7 +62,7 @@ class WorkspaceArbiter:
         self.is_short = False
         self._offers: dict[NodeId, tuple[SpaceOffer, float]] = {}
         self._holder: NodeId | None = None
-        self._grace_until = self._demand_until = -math.inf
+        self._grace_until = self._demand_since = self._demand_until = -math.inf
 
     def observe(self, space: MeasuredSpace, now: float) -> None:
         """Update `is_short`. Its margin covers what is written before the owners hear of it."""
@@ -96,18 +98,21 @@ class WorkspaceArbiter:
 
     def judge(self, n_bytes: int, use: SpaceUse, space: MeasuredSpace, now: float) -> Verdict:
         """Decide whether a fragment that is not vital may grow. Owners pace their own writes."""
-        if n_bytes <= space.headroom + LARGE_STEP_BYTES:
+        must_yield = use is SpaceUse.REPAIR and self._is_writers_turn(now) and self.expects_reclaiming(now)
+        if n_bytes <= space.headroom + (-LARGE_STEP_BYTES if must_yield else LARGE_STEP_BYTES):
             return Verdict.ALLOWED
         if not self.expects_reclaiming(now):
             return Verdict.NO_SPACE
         if use is SpaceUse.REPAIR:
+            if now >= self._demand_until:
+                self._demand_since = now
             self._demand_until = now + REPAIR_DEMAND_SECONDS
         return Verdict.ALLOWED if use is SpaceUse.OWNER else Verdict.LATER
 
     def state_for(self, node: NodeId, space: MeasuredSpace, now: float) -> SpaceState:
         """Return the response to the offer that the node has just made."""
         offer, headroom, is_expected = self._offers[node][0], space.headroom, self.expects_reclaiming(now)
-        if is_expected and now < self._demand_until:
+        if is_expected and now < self._demand_until and not self._is_writers_turn(now):
             headroom -= CHUNK_BYTES_MAX
         n_writers = sum(other.is_writing for other in self._recent(now, CONTENDER_SECONDS).values())
         is_full = self.is_full(space, now)
@@ -122,6 +127,13 @@ class WorkspaceArbiter:
             needs_reclaiming=headroom < band_bytes(space.capacity),
             expects_reclaiming=is_expected,
             lease=offer.lease if self._holder == node else 0,
+        )
+
+    def _is_writers_turn(self, now: float) -> bool:
+        return (
+            now < self._demand_until
+            and (now - self._demand_since) // TURN_SECONDS % 2 == 1
+            and any(offer.is_writing for offer in self._recent(now, CONTENDER_SECONDS).values())
         )
 
     def _recent(self, now: float, seconds: float) -> dict[NodeId, SpaceOffer]:

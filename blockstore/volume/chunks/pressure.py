@@ -14,6 +14,7 @@ from itertools import takewhile
 from typing import NamedTuple
 
 from blockstore.codec.messages import SpaceOffer, SpaceState
+from blockstore.config import CHUNK_BYTES_MAX
 from blockstore.ids import DiskId, VolumeId
 from blockstore.volume.chunks.victims import ReclaimPlan
 
@@ -139,7 +140,13 @@ class SpacePressure:
         times = (self._heard_at[disk] for disk, state in self.states.items() if state.expects_reclaiming)
         return max(times, default=-math.inf)
 
-    # --- rebalancing
+    # --- repairs and rebalancing
+
+    def find_tight(self) -> frozenset[DiskId]:
+        """Return the disks on which rebuilding a full fragment would make writes wait."""
+        return frozenset(
+            disk for disk, state in self.states.items() if state.allowance_bytes < CHUNK_BYTES_MAX
+        )
 
     def find_exhausted(self) -> frozenset[DiskId]:
         """Return the disks without headroom on which this node has nothing to reclaim."""

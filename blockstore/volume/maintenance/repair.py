@@ -361,8 +361,11 @@ class RepairDriver:
         free_bytes: Mapping[DiskId, int],
     ) -> DiskId | None:
         """Return a replacement disk for the fragment, or None if there is none."""
-        chosen = None
+        chosen, tight = None, self._services.space.pressure.find_tight()
         for disk_class in self._target_classes(task, seen):
+            if chosen is None and tight:
+                roomy = {disk: free for disk, free in free_bytes.items() if disk not in tight}
+                chosen = self._draw(task, disks, roomy, disk_class)
             chosen = chosen or self._draw(task, disks, free_bytes, disk_class)
             if chosen is None:  # A suspect or slow disk is better than none.
                 chosen = self._draw(task, disks, self._free_bytes_by_disk(seen, poor_too=True), disk_class)

@@ -18,6 +18,8 @@ from blockstore.placement.balance import DiskLoad
 from blockstore.placement.policy import Policy
 from blockstore.placement.topology import Topology, TopologyDisk
 from blockstore.volume.chunks import rebalance
+from blockstore.volume.chunks.pressure import SpacePressure
+from blockstore.volume.chunks.repair import RepairTask
 from blockstore.volume.chunks.table import DATA, ChunkEntry, ChunkTable
 from blockstore.volume.maintenance import repair
 from blockstore.volume.maintenance.repair import RepairDriver
@@ -33,6 +35,7 @@ class Owner:
     def __init__(self, n_chunks: int) -> None:
         self.silent = set[int]()
         self.table = ChunkTable()
+        self.pressure = SpacePressure()
         for number in range(1, n_chunks + 1):
             placement = Placement(2, 1, (DiskId(1), DiskId(2), DiskId(3)))
             entry = ChunkEntry(placement, 10 * MiB, DATA, SessionId(1), length=10 * MiB)
@@ -51,7 +54,7 @@ class Owner:
         world = SimpleNamespace(
             clock=SimpleNamespace(now=trio.current_time), control=control, caller=self,
             nodes=SimpleNamespace(address_of_disk=lambda disk: disk), unhealthy_disks=frozenset,
-            local_disks=frozenset,
+            local_disks=frozenset, space=SimpleNamespace(pressure=self.pressure),
         )  # fmt: skip
         context = SimpleNamespace(
             services=world, policy=Policy.parse("ec(2,1)"), commit=self._commit,
@@ -116,3 +119,14 @@ async def test_two_fragments_of_a_chunk_never_move_to_one_node(autojump_clock, n
         await trio.sleep(1)
     [(_, entry)] = owner.table.entries()
     assert sum(disk >= 4 for disk in entry.placement.disks) == 1
+
+
+@pytest.mark.parametrize(("tight", "expected"), [((), {4, 5}), ((4,), {5}), ((4, 5), {4, 5})])
+async def test_repair_avoids_disks_on_which_writes_would_wait(tight, expected, monkeypatch):
+    owner = Owner(1)
+    owner.disks.append(TopologyDisk(5, 5, (), 1_000 * MiB))
+    monkeypatch.setattr(repair, "topology_of", lambda _: Topology(owner.disks))
+    owner.pressure.states = {disk: SimpleNamespace(allowance_bytes=MiB) for disk in tight}
+    task, disks = RepairTask(chunk(1), 0, 1, 0, False), {disk.disk: disk for disk in owner.disks}
+    seen, free_bytes = disk_states(2, 3, 4, 5), {4: 100 * MiB, 5: 100 * MiB}
+    assert {owner.driver._choose(task, seen, disks, free_bytes) for _ in range(50)} == expected

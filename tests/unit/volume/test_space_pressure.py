@@ -1,6 +1,7 @@
 """The rules for short disks: victims, admission, and the leases of owners on several nodes."""
 
 import random
+from itertools import pairwise
 
 import pytest
 
@@ -77,6 +78,26 @@ def test_refused_repair_gets_the_reclaimed_space_before_writers():
     arbiter.judge(20 * MiB, SpaceUse.REPAIR, NO_HEADROOM, 0)
     assert arbiter.state_for(1, later, 1).allowance_bytes == 0
     assert arbiter.judge(CHUNK, SpaceUse.REPAIR, later, 1) is Verdict.ALLOWED
+
+
+@pytest.mark.parametrize("reclaimed_mib_per_second", [2, 8, 40])
+def test_writers_and_a_long_rebuild_both_advance(reclaimed_mib_per_second):
+    arbiter, headroom, repaired, written_at = WorkspaceArbiter(), 0, 0, [0]
+    for now in range(600):
+        headroom += reclaimed_mib_per_second * MiB
+        arbiter.on_offer(1, SpaceOffer(1, can_reclaim=True, is_writing=True), now)
+        while (
+            arbiter.judge(MiB, SpaceUse.REPAIR, NO_HEADROOM._replace(promised=headroom), now)
+            is Verdict.ALLOWED
+        ):
+            headroom, repaired = headroom - MiB, repaired + 1
+        if (
+            allowance := arbiter.state_for(1, NO_HEADROOM._replace(promised=headroom), now).allowance_bytes
+        ) > 0:
+            headroom -= allowance
+            written_at.append(now)
+    assert repaired >= 600 * reclaimed_mib_per_second / 2
+    assert max(later - earlier for earlier, later in pairwise([*written_at, 600])) <= 20
 
 
 def test_lease_of_a_silent_node_expires():
