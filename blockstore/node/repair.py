@@ -41,6 +41,7 @@ from blockstore.errors import (
     Corrupt,
     NotFound,
     QuorumLost,
+    StaleEpoch,
 )
 from blockstore.ids import ChunkId, DiskId, MiB
 from blockstore.metrics import Metric, counter, gauge
@@ -213,6 +214,8 @@ class FragmentRepairer:
 
     async def _repair_piece(self, message: RepairFragment, disk: FragmentStore, fragment: Fragment) -> float:
         """Repair the next piece, and return how long to pause afterwards."""
+        if message.epoch < (highest := disk.highest_epoch(message.chunk.volume)):
+            raise StaleEpoch(message.chunk.volume, message.epoch, highest)  # The new owner can resume it.
         began, start = self._caller.now(), fragment.length
         data = await self._fetch(message, start, min(start + READ_BYTES, message.length))
         await self._append(disk, fragment, data)

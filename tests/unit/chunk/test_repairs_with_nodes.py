@@ -22,7 +22,7 @@ from blockstore.codec.messages import (
     Placement,
     RepairFragment,
 )
-from blockstore.errors import BlockStoreError, Busy, ConnectionLost, PermissionDenied, QuorumLost
+from blockstore.errors import BlockStoreError, Busy, ConnectionLost, PermissionDenied, QuorumLost, StaleEpoch
 from blockstore.ids import ChunkId, DiskId, KiB, MiB
 from blockstore.node import repair as node_repair
 from blockstore.node.disk.fragment_store import FragmentStore
@@ -180,6 +180,23 @@ async def test_repair_resumes_when_sources_return(
         assert 0 < done < length
         cluster.cut_off = set()
         assert isinstance(await cluster.repair(message), Ok)
+        assert cluster.repairers[7].written_bytes == length
+
+
+async def test_new_owner_resumes_the_repair_of_a_fenced_one(autojump_clock, monkeypatch):
+    monkeypatch.setattr(node_repair, "READ_BYTES", 16 * KiB)
+    async with repair_cluster(8, 4, 2) as cluster, trio.open_nursery() as nursery:
+        _, chunk, length = await cluster.write_sealed()
+        message = cluster.request(chunk, length, 0, 7)
+
+        async def fence_soon():
+            await async_wait_until(lambda: cluster.repairers[7].written_bytes, poll_seconds=0.0001)
+            cluster.stores[7].fence(chunk.volume, 2, (), lambda _: None)
+
+        nursery.start_soon(fence_soon)
+        assert isinstance(await cluster.repair(message), StaleEpoch)
+        assert cluster.stores[7].inventory.states((chunk,)) == ()
+        assert isinstance(await cluster.repair(replace(message, epoch=2)), Ok)
         assert cluster.repairers[7].written_bytes == length
 
 
