@@ -280,7 +280,7 @@ BATCH_BYTES_MAX = 768 * KiB
 """Bytes of values, keys and metadata in such a record. It fits one journal append and one frame header."""
 
 CHECKPOINT_JOURNAL_BYTES = 256 * MiB
-"""Journal bytes that trigger a checkpoint. Replaying them takes about a second."""
+"""Journal bytes that trigger a checkpoint. Replaying them takes about a second on fast hardware."""
 
 CHECKPOINT_JOURNAL_RECORDS = 100_000
 """Journal records that trigger a checkpoint. Small records also take time to replay."""

@@ -40,6 +40,8 @@ log = logging.getLogger("blockstore.volume")
 T = TypeVar("T")
 
 CHECKPOINT_POLL_SECONDS = 0.5
+CHECKPOINT_SLOW_BYTES, CHECKPOINT_SLOW_SECONDS = 16 * MiB, 10.0
+"""A journal that grows slowly may be on a slow link or disk, where its replay would be slow too."""
 CHECKPOINT_IDLE_SECONDS = 5.0
 """Idle time before a checkpoint.
 
@@ -167,12 +169,13 @@ class VolumeMaintenance:
         if self._journal.is_full and not self._journal.has_begun.is_set():
             return False  # Leave the scarce slots to volumes that delete.
         journal, last = self._journal.core, self._checkpointer
-        still_seconds = self._idle_seconds()
+        still_seconds, age_seconds = self._idle_seconds(), self._services.clock.now() - last_at
         n_bytes = journal.written_bytes - last.covered_bytes
         n_records = self._n_uncovered_records()
         return (
             n_bytes >= CHECKPOINT_JOURNAL_BYTES
             or n_records >= CHECKPOINT_JOURNAL_RECORDS
+            or (n_bytes >= CHECKPOINT_SLOW_BYTES and age_seconds >= CHECKPOINT_SLOW_SECONDS)
             or (self._journal.is_full and n_bytes >= FULL_JOURNAL_BYTES)
             or self._control_record.n_journal_chunks > CHECKPOINT_JOURNAL_CHUNKS
             or self._state.map.n_changed >= CHANGED_KEYS_MAX
@@ -184,7 +187,7 @@ class VolumeMaintenance:
             or self._state.map.usage.needs_checkpoint
             or (
                 ((self._journal.is_full and n_records > 0) or last.is_stale or self._has_old_policy_journal())
-                and self._services.clock.now() - last_at >= CHECKPOINT_FULL_SECONDS
+                and age_seconds >= CHECKPOINT_FULL_SECONDS
             )
         )
 

@@ -197,3 +197,10 @@ async def test_delete_of_moved_fragment_is_marked_as_a_move(autojump_clock: trio
     harness.table.open_chunk(chunk(5), ChunkEntry(PLACEMENT, 100, JOURNAL, SessionId(1), length=10))
     harness.maintenance._delete(DiskId(1), chunk(5))
     assert harness.posted[0][0].has_moved
+
+
+@pytest.mark.parametrize(("mib", "seconds", "is_due"), [(17, 11, True), (200, 5, False), (15, 999, False)])
+async def test_slowly_written_journal_is_checkpointed_early(mib, seconds, is_due, autojump_clock):
+    harness = MaintenanceHarness()
+    harness.journal.core.written_bytes = mib << 20
+    assert harness.is_due(seconds) == is_due
