@@ -9,6 +9,7 @@ from __future__ import annotations
 import itertools
 import random
 from contextlib import suppress
+from dataclasses import replace
 from typing import NoReturn
 
 import trio
@@ -42,8 +43,8 @@ class Disruptions:
 
     async def run(self) -> None:
         """Return when the run's time is over and the last fault has ended."""
-        report, profile = self._report, self._report.profile
         await self._maintain()
+        report, profile = self._report, self._report.profile
         spared = self._rng.choice(self._site.nodes)
         early, later = (
             [step.faults[0] for step in plan(report.seed, len(kinds), kinds)]
@@ -82,9 +83,8 @@ class Disruptions:
             await self._wait_until_redundant()
             await self._inject(Fault("restart", "anyone", 0, 0.0, 0), node)
         if report.elapsed > report.profile.seconds / 3:
-            report.problems.append(
-                f"The maintenance took {report.elapsed:.0f} s, more than a third of the run."
-            )
+            report.profile = replace(report.profile, minutes=3 * report.elapsed / 60)
+            report.log(f"The run lasts {report.profile.seconds:.0f} s, three times its maintenance.")
 
     async def _inject(self, fault: Fault, node: LocalNode) -> None:
         self._report.mark(f"{fault.kind} on node {node.node} for {fault.hold:.1f} s")

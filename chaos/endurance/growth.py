@@ -24,6 +24,9 @@ SLACK = {
     "bytes moved per byte written": 0.5,
 }
 """By quantity. A series is named `QUANTITY` or `QUANTITY: SUBJECT`. Other quantities are only plotted."""
+WARM_UP_SECONDS = 300.0
+"""Caches and garbage still grow if the first third is shorter. Only `PROMPT_QUANTITIES` are compared then."""
+PROMPT_QUANTITIES = ("descriptors", "threads")
 
 
 class GrowthResult(NamedTuple):
@@ -32,10 +35,14 @@ class GrowthResult(NamedTuple):
     limit: float
 
 
+def _find_compared(seconds: float) -> Mapping[str, float]:
+    return SLACK if seconds / 3 >= WARM_UP_SECONDS else {name: SLACK[name] for name in PROMPT_QUANTITIES}
+
+
 def compare_thirds(name: str, series: TimeSeries, seconds: float) -> GrowthResult | None:
     """Return None if the quantity has no limit, or a third has too few samples."""
     middle, last = ([value for at, value in series if at * 3 // seconds == third] for third in (1, 2))
-    slack = SLACK.get(name.partition(":")[0])
+    slack = _find_compared(seconds).get(name.partition(":")[0])
     if slack is None or min(len(middle), len(last)) < SAMPLES_MIN:
         return None
     return GrowthResult(median(middle), median(last), median(middle) * GROWTH_MAX + slack)
@@ -44,7 +51,7 @@ def compare_thirds(name: str, series: TimeSeries, seconds: float) -> GrowthResul
 def find_growth(all_series: Mapping[str, TimeSeries], seconds: float) -> list[str]:
     """Describe each quantity that has grown too much or was not measured."""
     problems: list[str] = []
-    for quantity in SLACK:
+    for quantity in _find_compared(seconds):
         for name in [name for name in all_series if name.partition(":")[0] == quantity] or [quantity]:
             result = compare_thirds(name, all_series.get(name, []), seconds)
             if result is None:

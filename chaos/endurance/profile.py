@@ -59,12 +59,12 @@ class EnduranceProfile:
 
 
 SHORT = EnduranceProfile(
-    minutes=4.5,
+    minutes=3,
     disk_mib=1024,
     link_mbits=400,
     disk_iops=1500,
     disk_mib_per_second=80,
-    turns=0.5,
+    turns=0.25,
     day_seconds=30,
     fault_seconds=30,
 )

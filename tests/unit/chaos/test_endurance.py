@@ -74,3 +74,8 @@ def test_only_two_descriptors_of_an_existing_fragment_file_count_as_cached(tmp_p
         assert count_descriptors(process.pid) == (6, 2)
         path.unlink()
         assert count_descriptors(process.pid) == (8, 0)
+
+
+def test_short_run_compares_only_descriptors_and_threads():
+    problems = find_growth({quantity: sample(lambda at: at) for quantity in SLACK}, 180)
+    assert [problem.split()[0] for problem in problems] == ["descriptors", "threads"]
