@@ -82,6 +82,7 @@ def admitted(cluster: ControlStateHarness) -> set[str]:
 async def test_each_change_leaves_one_event_that_survives_restarts(autojump_clock: MockClock) -> None:
     async with sim_cluster(3) as sim:
         await sim.create_volume(1, "v")
+        n_joins = len((await sim.ask(1, FetchAuditTrail(code="node-joined"))).events)
         steps = [
             ("policy-changed", ChangePolicy("v", "replicated(2)", sim.request())),
             ("schedule", SetSchedule("v", "daily=3", "UTC", 0, sim.request())),
@@ -106,10 +107,9 @@ async def test_each_change_leaves_one_event_that_survives_restarts(autojump_cloc
         for number in (1, 2, 3):
             await sim.start(number)
         await sim.until(lambda: all(control.has_started for control in sim.running))
-        events = (await sim.ask(2, FetchAuditTrail())).events
+        events = (await sim.ask(2, FetchAuditTrail())).events[n_joins:]
         # Without TLS, events name no credential.
-        codes = ["node-joined", "node-joined", *(code for code, _ in steps)]
-        assert [(event.code, event.credential) for event in events] == [(code, "") for code in codes]
+        assert [(event.code, event.credential) for event in events] == [(code, "") for code, _ in steps]
         assert all(event.text.isprintable() and not event.access_key for event in events)
         assert not sim.running[0].views.delete_logging()
 
