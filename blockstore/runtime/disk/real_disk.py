@@ -6,8 +6,8 @@ instead of 65), and let the syncing thread batch what arrives meanwhile.
 A file with pending writes is in the ready queue at most once, so one thread serves it at a time. That thread
 takes all pending writes, joins adjacent ones into one `pwritev`, calls `fdatasync` once, and passes all
 results to the loop together. Writes that arrive meanwhile form the next batch. (Several threads syncing one
-file drop to a tenth of the rate; see docs/design.) Cached reads need no thread. Other reads and file creation
-have their own threads, so a read never waits behind a sync.
+file drop to a tenth of the rate; see docs/design.) Cached reads need no thread unless the disk is congested
+(`cached_reads.py`). Other reads and file creation have their own threads, so no read waits behind a sync.
 
 The first failed write or sync is final for the handle: the kernel may have dropped the dirty pages, so a
 later successful sync proves nothing (Rebello et al., ATC 2020). The queues here are unbounded. Callers limit
@@ -41,7 +41,7 @@ from blockstore.errors import (
     file_size_limit_reached,
     of_store_file,
 )
-from blockstore.runtime.disk.cached_reads import read_cached
+from blockstore.runtime.disk.cached_reads import ReadCongestion, read_cached
 from blockstore.runtime.disk.descriptors import close_quietly
 from blockstore.runtime.disk.direct_io import IOV_MAX, DirectIo, slice_buffers
 from blockstore.runtime.disk.directory_lock import DirectoryLock
@@ -142,6 +142,8 @@ class RealDisk:
         self.metadata_times = LatencySamples(time.monotonic)
         self._no_space = NoSpaceTracker()
         self._reads = ThreadPool(self._do_job, N_READERS, f"{name} reader")
+        self.congestion = ReadCongestion()
+        self._cached_reads = ThreadPool(self._do_job, 1, f"{name} cache reader")
         self._metadata_jobs = ThreadPool(self._do_metadata_job, N_METADATA_THREADS, f"{name} maker")
         self._done: deque[Callable[[], None]] = deque()
         self._wake_lock = threading.Lock()
@@ -160,7 +162,7 @@ class RealDisk:
 
     def stop(self) -> None:
         """Finish submitted work and join the threads. This is synchronous so that it cannot be cancelled."""
-        for jobs in (self.ready, self._reads, self._metadata_jobs):
+        for jobs in (self.ready, self._cached_reads, self._reads, self._metadata_jobs):
             jobs.end()
         self._drain()
 
@@ -399,6 +401,15 @@ class RealDisk:
         self.mark_active()
         self._reads.put(job)
 
+    def forward_job(self, job: Job) -> None:
+        """Pass a job from another worker thread to the reader threads."""
+        self._reads.put(job)
+
+    def submit_cached_read(self, job: Job) -> None:
+        """Queue a job for the thread that reads the page cache while the disk is congested."""
+        self.mark_active()
+        self._cached_reads.put(job)
+
     def submit_metadata_job(self, job: Job) -> None:
         """Queue a job on the thread that creates and removes files."""
         self.mark_active()
@@ -433,6 +444,7 @@ class RealFile:
 
     __slots__ = (
         "_busy",
+        "_congestion",
         "_direct_fd",
         "_disk",
         "_error",
@@ -460,6 +472,7 @@ class RealFile:
         self._n_in_flight = 0  # reads, allocations and trims in worker threads
         self._error: BlockStoreError | None = None
         self._no_wait = True
+        self._congestion = disk.congestion
         self._taken_bytes = 0
 
     @property
@@ -568,7 +581,7 @@ class RealFile:
 
     def read_now(self, offset: int, into: memoryview) -> bool:
         """Fill `into` from the page cache without blocking, and return True on success."""
-        if not self._no_wait:
+        if not self._no_wait or (self._congestion.until and self._congestion.is_current()):
             return False
         try:
             return read_cached(self._fd, into, offset) == len(into)
@@ -655,28 +668,39 @@ class RealFile:
 
     def submit_read(self, offset: int, into: memoryview, on_done: OnDone) -> None:
         """Queue a read on a reader thread and report its result to `on_done`."""
-        self._submit_read(self.read, offset, into, on_done)
+        job = partial(self._time_read, self.read, offset, into, on_done)
+        if self._congestion.until and self._congestion.is_current():
+            self._submit(partial(self._try_cache, offset, into, on_done, job), self._disk.submit_cached_read)
+        else:
+            self._submit(job, self._disk.submit_job)
 
     def submit_read_stored(self, offset: int, into: memoryview, on_done: OnDone) -> None:
         """Queue a read of the bytes on the disk itself rather than in the page cache."""
-        self._submit_read(self._read_stored, offset, into, on_done)
+        self._submit(
+            partial(self._time_read, self._read_stored, offset, into, on_done), self._disk.submit_job
+        )
 
-    def _submit_read(
+    def _try_cache(self, offset: int, into: memoryview, on_done: OnDone, on_miss: Job) -> Callable[[], None]:
+        """Read from the page cache, so that a hit does not queue behind the slow reads."""
+        with suppress(OSError):
+            if read_cached(self._fd, into, offset) == len(into):
+                return partial(on_done, None)
+        self._submit(on_miss, self._disk.forward_job)
+        return lambda: None
+
+    def _time_read(
         self, read: Callable[[int, memoryview], None], offset: int, into: memoryview, on_done: OnDone
-    ) -> None:
-        """Queue `read` on a reader thread and record its latency."""
-
-        def work() -> Callable[[], None]:
-            access = self._disk.read_times.begin()
-            try:
-                read(offset, into)
-            except BlockStoreError as error:
-                return partial(on_done, error)
-            finally:
-                self._disk.read_times.end(access, lambda: len(into))
-            return partial(on_done, None)
-
-        self._submit(work, self._disk.submit_job)
+    ) -> Callable[[], None]:
+        """Call `read` and record its latency."""
+        access, began = self._disk.read_times.begin(), time.monotonic()
+        try:
+            read(offset, into)
+        except BlockStoreError as error:
+            return partial(on_done, error)
+        finally:
+            self._disk.read_times.end(access, lambda: len(into))
+            self._congestion.on_read(began)
+        return partial(on_done, None)
 
     def _submit(self, work: Job, submit: Callable[[Job], None]) -> None:
         """Submit `work`, and keep the file open until it has finished."""
