@@ -23,6 +23,8 @@ Sources: the Raft paper, sections 5.2 and 5.4.1; Ongaro's dissertation, sections
       full length, even one that was given up. Node leases depend on this (docs/design/failover.md).
     - When the leader falls silent, the voters make their first attempt in turns, which is sooner than a
       random timeout and avoids split votes. Later attempts are randomized.
+    - An election needs two syncs in a row, which can outlast the timeout on busy disks. The timeout therefore
+      doubles with each further term that has no leader. Pre-votes need no sync, and keep the usual one.
 """
 
 from __future__ import annotations
@@ -54,6 +56,9 @@ FIRST_TURN_SECONDS = ELECTION_SECONDS_MIN + 0.01
 
 TURN_SECONDS = 0.06
 """The delay between the turns of two voters, which is enough for a pre-vote."""
+
+PROMPT_TERMS, DOUBLINGS_MAX = 2, 3
+"""How many terms without a leader have the usual timeout, and how often it can double after them."""
 
 
 class RaftRole(Enum):
@@ -96,6 +101,7 @@ class RaftElection:
         self._recovered_voters: set[NodeId] = set()  # those in a pre-vote's ballot whose log is recovered
         self._pre_voted_for: set[NodeId] = set()  # since the last message from a leader
         self._wait = AbsentVoterWait()
+        self._n_leaderless_terms = 0
         self._me, self._log, self._membership, self._rng = me, log, membership, rng
         self._emit, self._emit_immediately = emit, emit_immediately
         self.delay_election(now)
@@ -109,14 +115,19 @@ class RaftElection:
         """Return True if this member is the leader or still trusts one."""
         return self.role is RaftRole.LEADER or now < self._trust_until
 
-    def delay_election(self, now: float) -> None:
+    def delay_election(self, now: float, *, awaits_syncs: bool = True) -> None:
         """Restart the randomized election timeout."""
-        self.election_at = now + self._rng.uniform(ELECTION_SECONDS_MIN, ELECTION_SECONDS_MAX)
+        n_doublings = min(max(0, self._n_leaderless_terms - PROMPT_TERMS), DOUBLINGS_MAX)
+        factor = 1 << n_doublings if awaits_syncs else 1
+        self.election_at = now + factor * self._rng.uniform(ELECTION_SECONDS_MIN, ELECTION_SECONDS_MAX)
 
     def follow(self, term: int, leader: NodeId, now: float) -> None:
         """Become a follower in `term`, of `leader` if one is known."""
         if term > self.term:
             self.term, self.vote = term, NO_NODE
+            self._n_leaderless_terms += 1
+        if leader != NO_NODE:
+            self._n_leaderless_terms = 0
         if self.role is RaftRole.LEADER:
             self._trust_until = now + ELECTION_SECONDS_MIN
         self.role, self.leader = RaftRole.FOLLOWER, leader
@@ -137,7 +148,7 @@ class RaftElection:
 
     def start_pre_vote(self, now: float) -> bool:
         """Start a pre-vote, which tests for a majority without changing any member's term."""
-        self.delay_election(now)
+        self.delay_election(now, awaits_syncs=False)
         self.leader = NO_NODE
         if self.doubt or self._me not in self._membership.voters:
             return False
@@ -154,6 +165,7 @@ class RaftElection:
 
         `handover` is True if the leader of the current term has resigned.
         """
+        self._n_leaderless_terms += 1
         self.delay_election(now)
         # A sole voter campaigns as soon as it starts, possibly within the lease of its previous run.
         self._proves_leases_ended = not handover and not self.has_active_leader(now)
@@ -199,6 +211,7 @@ class RaftElection:
     def _win(self, now: float) -> bool:
         """Become the leader and return True."""
         self.role, self.leader = RaftRole.LEADER, self._me
+        self._n_leaderless_terms = 0
         self.is_recovered = False
         self._wait.reset()
         self.earlier_leases_ended_by = now if self._proves_leases_ended else math.inf
