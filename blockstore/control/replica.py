@@ -12,7 +12,9 @@ from __future__ import annotations
 
 import logging
 import random
+import threading
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 
 import trio
 
@@ -94,6 +96,10 @@ class Replica:
         self._members_written = 0
         self._durable_members: bytes | None = None  # the content of both members files at the start
         self._members_wait = False  # the last write failed for lack of space or file descriptors
+        self._members_lock = threading.Lock()  # held while the files are written
+        self._newest_members = 0  # the revision in the files, guarded by that lock
+        self._is_saving = False  # a thread writes the files
+        self._saving_error: Exception | None = None
         self._watches = Watches()
         self._n_proposing = 0
         self._outcomes: dict[int, int | TransactionConflict] = {}  # by log index, while proposals wait
@@ -154,23 +160,62 @@ class Replica:
         A lack of space or file descriptors is not fatal: the old files remain, which only slows the next
         start, and the next call retries.
         """
-        revision = self.state.revision
+        if (members := self._find_unsaved_members()) is not None:
+            self._on_saved(members.revision, self._write_members(members))
+
+    def start_saving_members(self) -> None:
+        """Save like `save_members`, but without delaying the heartbeats to other nodes by four syncs.
+
+        The next call raises the error of a failed write.
+        """
+        error, self._saving_error = self._saving_error, None
+        if error is not None:
+            self._on_saved(0, error)
+        if self.raft.is_alone and not self.raft.learners:
+            self.save_members()
+        elif not self._is_saving and (members := self._find_unsaved_members()) is not None:
+
+            def on_done(failure: Exception | None) -> None:
+                self._is_saving, self._saving_error = False, failure
+                if failure is None:
+                    self._on_saved(members.revision, None)
+
+            self._is_saving = True
+            self._disk.submit_metadata_job(lambda: partial(on_done, self._write_members(members)))
+
+    def _find_unsaved_members(self) -> ControlState | None:
+        """Return a copy of the member records, unless the files are current."""
         if not self.has_state:
-            return
-        if not any(self._watches.has_changed(prefix, self._members_written) for prefix in _MEMBER_PREFIXES):
-            self._members_written = revision  # avoids scanning the same changes again
-            return
-        try:
-            durable, self._durable_members = self._durable_members, None
-            if durable is None or durable != encode_snapshot(_members_of(self.state)):
-                write_members(self._disk, self.state)
-        except (NoSpace, Busy) as error:
-            if not self._members_wait:
-                log.warning("member_list_write_failed why=%s", error)
-            self._members_wait = True
-            return
-        self._members_wait = False
-        self._members_written = revision
+            return None
+        if any(self._watches.has_changed(prefix, self._members_written) for prefix in _MEMBER_PREFIXES):
+            content, durable, self._durable_members = _members_of(self.state), self._durable_members, None
+            if durable is None or durable != encode_snapshot(content):
+                members = ControlState()
+                members.restore(content)
+                return members
+        self._members_written = self.state.revision  # avoids scanning the same changes again
+        return None
+
+    def _write_members(self, members: ControlState) -> Exception | None:
+        """Write the files in any thread, and return the error. A late write never replaces a newer one."""
+        with self._members_lock:
+            if members.revision < self._newest_members:
+                return None
+            try:
+                write_members(self._disk, members)
+            except Exception as error:
+                return error
+            self._newest_members = members.revision
+            return None
+
+    def _on_saved(self, revision: int, error: Exception | None) -> None:
+        if error is None:
+            self._members_written = max(self._members_written, revision)
+        elif not isinstance(error, NoSpace | Busy):
+            raise error
+        elif not self._members_wait:
+            log.warning("member_list_write_failed why=%s", error)
+        self._members_wait = error is not None
 
     @property
     def has_saved_members(self) -> bool:

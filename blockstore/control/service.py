@@ -550,7 +550,7 @@ class ControlPlane:
             self.heartbeats.beat()
             self._check_own_fitness()
             self._calls.wake()
-            self._replica.save_members()
+            self._replica.start_saving_members()
             due = self._clock.now() + seconds_to_next_beat(self._clock.wall())
             await self._clock.sleep_until(due)
             self._late_seconds += max(0.0, self._clock.now() - due)

@@ -571,6 +571,10 @@ class DiskIo(Protocol):
         """Run blocking `work` in a worker thread and return its result."""
         ...
 
+    def submit_metadata_job(self, job: Callable[[], Callable[[], None]]) -> None:
+        """Run a blocking job, and then its result in the event loop. Both may happen before this returns."""
+        ...
+
     def check_present(self) -> None:
         """Raise DiskFailed if the directory was unmounted, moved or deleted.
 

@@ -84,6 +84,9 @@ class CopyOnWriteDisk:
     def path(self) -> str:
         return self.real.path
 
+    def submit_metadata_job(self, job: Callable[[], Callable[[], None]]) -> None:
+        job()()
+
     async def offload(self, work: Callable[[], T]) -> T:
         return await self.real.offload(work)
 

@@ -446,6 +446,9 @@ class SimDisk:
     def path(self) -> str:
         return self._path
 
+    def submit_metadata_job(self, job: Callable[[], Callable[[], None]]) -> None:
+        job()()
+
     async def offload(self, work: Callable[[], T]) -> T:
         """Run `work` inline, because the simulation has no threads."""
         await trio.lowlevel.checkpoint()

@@ -161,6 +161,9 @@ class ModelDisk:
 
     # --- Disk
 
+    def submit_metadata_job(self, job: Callable[[], Callable[[], None]]) -> None:
+        job()()
+
     async def offload(self, work: Callable[[], T]) -> T:
         return work()
 
