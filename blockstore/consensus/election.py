@@ -126,6 +126,7 @@ class RaftElection:
         if term > self.term:
             self.term, self.vote = term, NO_NODE
             self._n_leaderless_terms += 1
+            self._wait.reset()  # A voter with a longer log may be campaigning slowly.
         if leader != NO_NODE:
             self._n_leaderless_terms = 0
         if self.role is RaftRole.LEADER:
@@ -233,6 +234,9 @@ class RaftElection:
         granted = request.term > self.term and self._is_current(request) and not self.has_active_leader(now)
         if granted:
             self._pre_voted_for.add(sender)
+        elif request.term > self.term and not self._is_current(request):
+            # The sender may have lost an entry, and waits only briefly for this member's campaign.
+            self.election_at = min(self.election_at, now + ELECTION_SECONDS_MAX)
         term = request.term if granted else self.term
         self._emit_immediately(sender, PreVoteResponse(term, granted, self.is_recovered))
 
