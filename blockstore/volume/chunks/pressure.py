@@ -143,10 +143,10 @@ class SpacePressure:
     # --- repairs and rebalancing
 
     def find_tight(self) -> frozenset[DiskId]:
-        """Return the disks on which rebuilding a full fragment would make writes wait."""
-        return frozenset(
-            disk for disk, state in self.states.items() if state.allowance_bytes < CHUNK_BYTES_MAX
-        )
+        """Return the disks on which rebuilding a full fragment may make writes wait."""
+        return self.short - {
+            disk for disk, state in self.states.items() if state.allowance_bytes >= CHUNK_BYTES_MAX
+        }
 
     def find_exhausted(self) -> frozenset[DiskId]:
         """Return the disks without headroom on which this node has nothing to reclaim."""

@@ -324,18 +324,23 @@ class RepairDriver:
 
     def _begin(self, nursery: trio.Nursery, task: RepairTask, disk: DiskId, seen: DiskStates) -> bool:
         """Start the task on the disk and return True, or return False if the disk cannot take it now."""
-        if (
-            disk not in seen.live
-            or self._busy[disk] >= TASKS_PER_DISK
-            or self._paused.get(disk, 0.0) > self._services.clock.now()
-            or self._garbage.is_waiting(disk, task.chunk)  # An old copy there is about to be deleted.
-            or self._control_record.retains(disk, task.chunk)
-        ):
+        if disk not in seen.live or self._busy[disk] >= TASKS_PER_DISK or self._is_barred(task, disk):
             return False
         self.core.on_started(task, disk)
         self._busy[disk] += 1
         nursery.start_soon(self._run_task, task, disk, self.core.sources(task.chunk, seen))
         return True
+
+    def _is_barred(self, task: RepairTask, disk: DiskId) -> bool:
+        return (
+            self._paused.get(disk, 0.0) > self._services.clock.now()
+            or self._garbage.is_waiting(disk, task.chunk)  # An old copy there is about to be deleted.
+            or self._control_record.retains(disk, task.chunk)
+        )
+
+    def _is_worth_awaiting(self, task: RepairTask, disk: DiskId) -> bool:
+        """Return True unless the task should rather go to a disk that is short of space."""
+        return not (self._is_barred(task, disk) or (task.is_urgent and self._busy[disk] >= TASKS_PER_DISK))
 
     def _in_place_disk(
         self, task: RepairTask, seen: DiskStates, free_bytes: Mapping[DiskId, int]
@@ -364,7 +369,11 @@ class RepairDriver:
         chosen, tight = None, self._services.space.pressure.find_tight()
         for disk_class in self._target_classes(task, seen):
             if chosen is None and tight:
-                roomy = {disk: free for disk, free in free_bytes.items() if disk not in tight}
+                roomy = {
+                    disk: free
+                    for disk, free in free_bytes.items()
+                    if disk not in tight and self._is_worth_awaiting(task, disk)
+                }
                 chosen = self._draw(task, disks, roomy, disk_class)
             chosen = chosen or self._draw(task, disks, free_bytes, disk_class)
             if chosen is None:  # A suspect or slow disk is better than none.

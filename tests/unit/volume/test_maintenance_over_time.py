@@ -121,12 +121,25 @@ async def test_two_fragments_of_a_chunk_never_move_to_one_node(autojump_clock, n
     assert sum(disk >= 4 for disk in entry.placement.disks) == 1
 
 
-@pytest.mark.parametrize(("tight", "expected"), [((), {4, 5}), ((4,), {5}), ((4, 5), {4, 5})])
-async def test_repair_avoids_disks_on_which_writes_would_wait(tight, expected, monkeypatch):
+@pytest.mark.parametrize(
+    ("tight", "margin", "paused_until", "expected"),
+    [
+        ((), 1, 0, {4, 5}),
+        ((4,), 1, 0, {5}),
+        ((4, 5), 1, 0, {4, 5}),
+        ((4,), 0, 0, {4, 5}),
+        ((4,), 1, 9, {4, 5}),
+    ],
+)
+async def test_repair_avoids_tight_disks_if_it_can_wait(
+    tight, margin, paused_until, expected, monkeypatch, autojump_clock
+):
     owner = Owner(1)
     owner.disks.append(TopologyDisk(5, 5, (), 1_000 * MiB))
     monkeypatch.setattr(repair, "topology_of", lambda _: Topology(owner.disks))
+    owner.driver._busy[5], owner.driver._paused[5] = repair.TASKS_PER_DISK, paused_until
+    owner.pressure.set_short(frozenset(tight))
     owner.pressure.states = {disk: SimpleNamespace(allowance_bytes=MiB) for disk in tight}
-    task, disks = RepairTask(chunk(1), 0, 1, 0, False), {disk.disk: disk for disk in owner.disks}
+    task, disks = RepairTask(chunk(1), 0, 1, margin, False), {disk.disk: disk for disk in owner.disks}
     seen, free_bytes = disk_states(2, 3, 4, 5), {4: 100 * MiB, 5: 100 * MiB}
     assert {owner.driver._choose(task, seen, disks, free_bytes) for _ in range(50)} == expected
