@@ -23,6 +23,7 @@ from blockstore.config import CHECKPOINT_JOURNAL_BYTES
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.ids import KiB
 from blockstore.sync.object_transfer import run_concurrently
+from blockstore.volume.maintenance.tasks import CHECKPOINT_SLOW_SECONDS
 from blockstore_cli.bench.clusters import start_cluster
 from blockstore_cli.bench.command import measure_rate
 from blockstore_cli.bench.idle import read_cpu_seconds
@@ -31,13 +32,14 @@ from blockstore_cli.temporary import temporary_folder
 
 N_NODES, POLICY, N_IN_FLIGHT = 6, "ec(4,2)", 16
 VALUE_BYTES = 128 * KiB
-READ_NAMES = [f"read/{number:04}" for number in range(512)]
+READ_NAMES = [f"read/{number:04}" for number in range(448)]
+"""These objects fit into the open journal chunk, which is never packed."""
 FILLER_NAMES = [
     f"filler/{n:04}" for n in range(len(READ_NAMES), CHECKPOINT_JOURNAL_BYTES // VALUE_BYTES + 16)
 ]
 """These objects fill the journal until a checkpoint is due, because only checkpointed values are packed."""
 ROUNDS, SECONDS = 5, 1.0
-QUIET_SECONDS = 6.0
+QUIET_SECONDS = CHECKPOINT_SLOW_SECONDS + 6.0
 """Packing has finished if it moves nothing for this long. The owner looks for work every two seconds."""
 PACKING_SECONDS_MAX = 120.0
 SECTOR_BYTES = 512
