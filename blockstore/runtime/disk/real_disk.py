@@ -699,7 +699,7 @@ class RealFile:
             return partial(on_done, error)
         finally:
             self._disk.read_times.end(access, lambda: len(into))
-            self._congestion.on_read(began)
+            self._congestion.on_read(began, len(into))
         return partial(on_done, None)
 
     def _submit(self, work: Job, submit: Callable[[Job], None]) -> None:
