@@ -199,7 +199,7 @@ class Replica:
     def _write_members(self, members: ControlState) -> Exception | None:
         """Write the files in any thread, and return the error. A late write never replaces a newer one."""
         with self._members_lock:
-            if members.revision < self._newest_members:
+            if members.revision <= self._newest_members:
                 return None
             try:
                 write_members(self._disk, members)
