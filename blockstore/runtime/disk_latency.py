@@ -40,15 +40,17 @@ class LatencySamples:
         self._in_flight[operation_id] = self._now()
         return operation_id
 
-    def end(self, number: int, n_bytes: Callable[[], int]) -> None:
-        """Record the duration of an operation. Failed ones count too, because a dying disk fails slowly."""
+    def end(self, number: int, n_bytes: Callable[[], int]) -> float:
+        """Record and return an operation's latency. Failed ones count, because a dying disk fails slowly."""
         started = self._in_flight.pop(number, None)
-        if started is not None:
-            self._ended_at = ended = self._now()
-            seconds = ended - started
-            if seconds > FAST_SECONDS:
-                seconds = max(FAST_SECONDS, seconds - n_bytes() / BYTES_PER_SECOND)
-            self._completed.append(seconds)
+        if started is None:
+            return 0.0
+        self._ended_at = ended = self._now()
+        seconds = ended - started
+        if seconds > FAST_SECONDS:
+            seconds = max(FAST_SECONDS, seconds - n_bytes() / BYTES_PER_SECOND)
+        self._completed.append(seconds)
+        return seconds
 
     def take(self) -> tuple[list[float], list[float]]:
         """Return the durations completed since the last call, and the ages of operations in flight."""

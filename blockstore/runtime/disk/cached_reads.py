@@ -10,8 +10,6 @@ import errno
 import os
 import time
 
-from blockstore.runtime.disk_latency import BYTES_PER_SECOND
-
 SLOW_READ_SECONDS = 0.1
 CONGESTED_SECONDS = 10.0
 
@@ -25,9 +23,8 @@ class ReadCongestion:
     def __init__(self) -> None:
         self.until = 0.0
 
-    def on_read(self, began: float, n_bytes: int) -> None:
-        if (now := time.monotonic()) - began > SLOW_READ_SECONDS + n_bytes / BYTES_PER_SECOND:
-            self.until = now + CONGESTED_SECONDS
+    def on_slow_read(self) -> None:
+        self.until = time.monotonic() + CONGESTED_SECONDS
 
     def is_current(self) -> bool:
         if time.monotonic() >= self.until:

@@ -41,7 +41,7 @@ from blockstore.errors import (
     file_size_limit_reached,
     of_store_file,
 )
-from blockstore.runtime.disk.cached_reads import ReadCongestion, read_cached
+from blockstore.runtime.disk.cached_reads import SLOW_READ_SECONDS, ReadCongestion, read_cached
 from blockstore.runtime.disk.descriptors import close_quietly
 from blockstore.runtime.disk.direct_io import IOV_MAX, DirectIo, slice_buffers
 from blockstore.runtime.disk.directory_lock import DirectoryLock
@@ -692,14 +692,14 @@ class RealFile:
         self, read: Callable[[int, memoryview], None], offset: int, into: memoryview, on_done: OnDone
     ) -> Callable[[], None]:
         """Call `read` and record its latency."""
-        access, began = self._disk.read_times.begin(), time.monotonic()
+        access = self._disk.read_times.begin()
         try:
             read(offset, into)
         except BlockStoreError as error:
             return partial(on_done, error)
         finally:
-            self._disk.read_times.end(access, lambda: len(into))
-            self._congestion.on_read(began, len(into))
+            if self._disk.read_times.end(access, into.__len__) > SLOW_READ_SECONDS:
+                self._congestion.on_slow_read()
         return partial(on_done, None)
 
     def _submit(self, work: Job, submit: Callable[[Job], None]) -> None:

@@ -21,7 +21,7 @@ async def file(tmp_path, monkeypatch):
         return os.preadv(fd, (into,), offset)
 
     monkeypatch.setattr(real_disk, "read_cached", read_cached)
-    monkeypatch.setattr(cached_reads, "SLOW_READ_SECONDS", -1)
+    monkeypatch.setattr(real_disk, "SLOW_READ_SECONDS", -1)
     monkeypatch.setattr(cached_reads, "CONGESTED_SECONDS", 3600)
     (tmp_path / "file").write_bytes(b"warmcold")
     async with open_real_disk(tmp_path) as disk:
