@@ -93,7 +93,9 @@ class Disruptions:
         await self._recovery.wait_until_live()
         await self._recovery.wait_until_readmitted()
         if fault.kind in LASTING:
+            self._report.is_repairing = True
             await self._recovery.wait_until_repaired(REBUILD_SECONDS_MAX)
+            self._report.is_repairing = False
         await self._wait_until_redundant()
 
     async def _wait_until_redundant(self) -> None:

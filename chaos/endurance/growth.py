@@ -20,7 +20,7 @@ SLACK = {
     "memory (MiB)": 16,
     "descriptors": 12,
     "threads": 4,
-    "control plane state (KiB)": 16,
+    "control plane state (KiB)": 4,
     "bytes moved per byte written": 0.5,
 }
 """By quantity. A series is named `QUANTITY` or `QUANTITY: SUBJECT`. Other quantities are only plotted."""

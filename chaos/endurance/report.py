@@ -27,6 +27,7 @@ class EnduranceReport:
     profile: EnduranceProfile
     began: float = field(default_factory=time.monotonic)
     has_ended: bool = False
+    is_repairing: bool = False  # The damage of a fault is being scrubbed for and rebuilt.
     problems: list[str] = field(default_factory=list[str])
     events: list[tuple[float, str]] = field(default_factory=list[tuple[float, str]])
     series: dict[str, TimeSeries] = field(default_factory=dict[str, TimeSeries])

@@ -12,6 +12,11 @@ from pathlib import Path
 import trio
 
 from blockstore import aio
+from blockstore.codec.files.raft_file import decode_snapshot
+from blockstore.config import CONTROL_REQUESTS_REMEMBERED
+from blockstore.control.bootstrap import state_of
+from blockstore.control.state.audit_trail import EVENTS_MAX
+from blockstore.control.state.machine import ControlState
 from blockstore.errors import QuorumLost, Unavailable
 from blockstore.ids import KiB, MiB, NodeId
 from blockstore.node.disk.slots_driver import FILES_OPEN_MAX, FOLDER
@@ -23,6 +28,7 @@ from chaos.endurance.users.base import UserProcess
 from chaos.network import read_link_bytes
 
 SAMPLE_SECONDS = 5.0
+REQUEST_BYTES = 25
 READ_COLUMN, WRITE_COLUMN = 2, 6
 """The counts of sectors in a block device's `stat` file."""
 
@@ -52,6 +58,18 @@ def read_process(pid: int) -> dict[str, float]:
     }
 
 
+def measure_control_state(state: ControlState) -> int:
+    """Return the bytes of the state. Its two kinds of logs take days to fill, so only an excess counts."""
+    content, room = state.to_snapshot(), Counter(EVENTS_MAX)
+    n_bytes = REQUEST_BYTES * max(0, len(content.requests) - CONTROL_REQUESTS_REMEMBERED)
+    for item in content.items:
+        folder = item.key.partition("/")[0] + "/"
+        room[folder] -= 1
+        if room[folder] < 0:
+            n_bytes += len(item.key) + len(item.value)
+    return n_bytes
+
+
 class ResourceSampler:
     def __init__(
         self,
@@ -71,7 +89,8 @@ class ResourceSampler:
         )
         n_per_day = max(2, round(report.profile.day_seconds / SAMPLE_SECONDS))
         self._other_bytes: deque[float] = deque(maxlen=n_per_day)
-        self._traffic: deque[tuple[float, int, int]] = deque(maxlen=n_per_day)
+        self._traffic: deque[list[float]] = deque(maxlen=n_per_day)
+        self._totals: tuple[float, ...] = ()
         self._sectors: dict[tuple[str, int], int] = {}
         self._disk_bytes = {READ_COLUMN: 0, WRITE_COLUMN: 0}
         self._codes: set[str] = set()
@@ -125,13 +144,19 @@ class ResourceSampler:
             )
 
     async def _sample_traffic(self) -> None:
-        """Average over a day, which includes one backup and one pass of expiry."""
+        """Average over a day, which includes one backup and one pass of expiry.
+
+        A full scrub or rebuild is left out. Otherwise the result would depend on the third in which it falls.
+        """
         link_bytes, *disk_bytes = await trio.to_thread.run_sync(self.read_moved_bytes)
-        self._traffic.append((self.sum_counters("written_bytes"), link_bytes, sum(disk_bytes)))
-        written, links, disks = (
-            new - old for old, new in zip(self._traffic[0], self._traffic[-1], strict=True)
-        )
-        self._report.record("written by users (MiB)", self._traffic[-1][0] / MiB)
+        totals = self.sum_counters("written_bytes"), link_bytes, sum(disk_bytes)
+        before, self._totals = self._totals or totals, totals
+        self._report.record("written by users (MiB)", totals[0] / MiB)
+        self._report.record("moved by links (MiB)", link_bytes / MiB)
+        if self._report.is_repairing:
+            return
+        self._traffic.append([new - old for old, new in zip(before, totals, strict=True)])
+        written, links, disks = map(sum, zip(*self._traffic, strict=True))
         if written:
             self._report.record("bytes moved per byte written: links", links / written)
             self._report.record("bytes moved per byte written: disks", disks / written)
@@ -145,7 +170,7 @@ class ResourceSampler:
         try:
             disks = {node: os.statvfs(path) for node, path in self._find_disks().items()}
             copies = [
-                file.stat().st_size
+                file.read_bytes()
                 for path in self._find_disks().values()
                 for file in path.glob("disk-*/control-copy")
             ]
@@ -161,7 +186,9 @@ class ResourceSampler:
         record("least free space (MiB)", min(disk.f_bavail * disk.f_frsize for disk in disks.values()) / MiB)
         record("files", sum(disk.f_files - disk.f_ffree for disk in disks.values()))
         if copies:
-            record("control plane state (KiB)", max(copies) / KiB)
+            copy = max(copies, key=len)
+            record("control plane state with its logs (KiB)", len(copy) / KiB)
+            record("control plane state (KiB)", measure_control_state(state_of(decode_snapshot(copy))) / KiB)
 
     async def _regulate(self) -> None:
         """Give the bulk users the space that the other volumes left at their peak of the last day."""

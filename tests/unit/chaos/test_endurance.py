@@ -6,11 +6,14 @@ from subprocess import PIPE, Popen
 
 import pytest
 
+from blockstore.codec.files.control_record import SnapshotContent, SnapshotItem
+from blockstore.control.state.audit_trail import EVENTS_MAX
+from blockstore.control.state.machine import ControlState
 from blockstore.node.disk.slots_driver import file_name
 from chaos.endurance.growth import SLACK, find_growth
 from chaos.endurance.profile import EnduranceProfile
 from chaos.endurance.report import EnduranceReport
-from chaos.endurance.sampler import count_descriptors
+from chaos.endurance.sampler import count_descriptors, measure_control_state
 
 SECONDS = 3600
 
@@ -79,3 +82,14 @@ def test_only_two_descriptors_of_an_existing_fragment_file_count_as_cached(tmp_p
 def test_short_run_compares_only_descriptors_and_threads():
     problems = find_growth({quantity: sample(lambda at: at) for quantity in SLACK}, 180)
     assert [problem.split()[0] for problem in problems] == ["descriptors", "threads"]
+
+
+def test_control_state_counts_logs_only_beyond_their_limits():
+    def measure(folder, n_items):
+        state, items = ControlState(), (SnapshotItem(f"{folder}{n:05}", b"x", 1) for n in range(n_items))
+        state.restore(SnapshotContent(1, tuple(items), ()))
+        return measure_control_state(state)
+
+    assert measure("volume/", 2) == 26
+    for folder, n_max in EVENTS_MAX.items():
+        assert measure(folder, n_max) == 0 < measure(folder, n_max + 1)
