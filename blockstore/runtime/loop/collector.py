@@ -10,11 +10,14 @@ from __future__ import annotations
 
 import gc
 import logging
+import math
 import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 
 import trio
+
+from blockstore.runtime.machine.malloc_tuning import release_freed_memory
 
 log = logging.getLogger("blockstore.daemon")
 
@@ -34,7 +37,28 @@ LEAK_SECONDS = 600.0
 LEAK_FACTOR = 1.5
 """Memory is too high at this multiple of both the expected size and the size after the last backstop."""
 
+TRIM_SECONDS = 60.0
+TRIM_SHARE = 16
+"""The heap is trimmed after the process has grown by 1/TRIM_SHARE of its expected size."""
+
 _OLDEST_GENERATION = 2
+
+
+class TrimSchedule:
+    """Decides when the heap's free pages return to the system. Otherwise every peak would stay resident."""
+
+    def __init__(self) -> None:
+        self._least_bytes = math.inf
+        self._trimmed_at = -math.inf
+
+    def is_due(self, now: float, resident_bytes: int, expected_bytes: int) -> bool:
+        """Record a measurement, and return True if the caller should trim the heap."""
+        self._least_bytes = min(self._least_bytes, resident_bytes)
+        has_grown = resident_bytes - self._least_bytes > expected_bytes / TRIM_SHARE
+        return has_grown and now - self._trimmed_at >= TRIM_SECONDS
+
+    def on_trimmed(self, now: float, resident_bytes: int) -> None:
+        self._trimmed_at, self._least_bytes = now, resident_bytes
 
 
 class LeakDetector:
@@ -79,12 +103,17 @@ def _freeze_survivors(phase: str, info: dict[str, int]) -> None:
 
 async def collect_periodically(resident_bytes: Callable[[], int], expected_bytes: Callable[[], int]) -> None:
     """Collect the new objects regularly, and all objects after a leak. Run this in `short_collections`."""
-    detector = LeakDetector()
+    detector, trims = LeakDetector(), TrimSchedule()
     while True:
         await trio.sleep(COLLECT_SECONDS)
         gc.collect()
         with suppress(OSError):  # Measuring needs a free file descriptor.
-            if detector.is_leaking(trio.current_time(), resident_bytes(), expected_bytes()):
+            now, resident, expected = trio.current_time(), resident_bytes(), expected_bytes()
+            if trims.is_due(now, resident, expected):
+                release_freed_memory()
+                trims.on_trimmed(now, remaining := resident_bytes())
+                log.info("heap_trimmed before=%d after=%d", resident, remaining)
+            if detector.is_leaking(now, resident, expected):
                 _collect_all()
                 detector.on_collected(resident_bytes())
 

@@ -12,7 +12,7 @@ from blockstore.codec.messages import Ok
 from blockstore.errors import ProtocolViolation
 from blockstore.runtime.cycles import weak_callback
 from blockstore.runtime.interfaces import IncomingCall
-from blockstore.runtime.loop.collector import LEAK_SECONDS, LeakDetector
+from blockstore.runtime.loop.collector import LEAK_SECONDS, LeakDetector, TrimSchedule
 from blockstore.runtime.net.rpc_server import RealListener
 from tests.support.cycles import collector_disabled, find_cycles
 from tests.support.rpc_harness import REAL_KINDS, Kind, RpcHarness
@@ -117,3 +117,33 @@ async def test_closed_connections_need_no_collector(kind: Kind, is_refused: bool
 
 async def wait_until_unused(listener: RealListener) -> None:
     await async_wait_until(lambda: not listener.connections, poll_seconds=0.005)
+
+
+def test_memory_of_a_peak_returns_to_the_system() -> None:
+    run_program("""
+from blockstore.runtime.machine.malloc_tuning import keep_freed_memory
+from blockstore.runtime.machine.process_metrics import read_resident_bytes
+
+async def main():
+    keep_freed_memory()
+    await trio.sleep(3 * COLLECT_SECONDS)
+    before = read_resident_bytes()
+    blocks = [b"x" * (number + 1_000_000) for number in range(64)]
+    del blocks[:-1]
+    assert read_resident_bytes() > before + 50e6
+    await trio.sleep(TRIM_SECONDS + COLLECT_SECONDS)
+    assert read_resident_bytes() < before + 10e6
+
+run(main, read_resident_bytes)
+""")
+
+
+def test_heap_is_trimmed_only_after_growth_and_once_a_minute() -> None:
+    trims = TrimSchedule()
+    assert [trims.is_due(0, resident, 1600) for resident in (500, 600, 601)] == [False, False, True]
+    trims.on_trimmed(0, 590)
+    assert [trims.is_due(*sample, 1600) for sample in ((59, 900), (60, 690), (60, 900))] == [
+        False,
+        False,
+        True,
+    ]
