@@ -13,7 +13,7 @@ QUICKLY := --quiet --disable-pip-version-check --no-compile
 .DEFAULT_GOAL := help
 # The targets start hundreds of processes. Without cached bytecode, compiling takes half of their startup time.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help demo test test-integration test-extended test-all test-system test-long coverage lint types unit lowest newest-python test-newest-python newcomer machines install-programs programs pythons bench cost flow chaos endurance mutants soak benchmarks docs reference wheel deb image containers smb mpi nfs kubernetes clean
+.PHONY: help demo test test-integration test-extended test-all test-system test-long coverage lint types unit lowest newest-python test-newest-python newcomer machines install-programs programs pythons bench cost flow chaos endurance endurance-short mutants soak benchmarks docs reference wheel deb image containers smb mpi nfs kubernetes clean
 
 help:
 	@echo "make demo         Start six local nodes, store files, kill a node and verify the data"
@@ -41,6 +41,7 @@ help:
 	@echo "make pythons      Set up the other installed Python versions for the fork tests"
 	@echo "make chaos        Kill and freeze nodes under load, then verify every acknowledged write"
 	@echo "make endurance    Run real programs for an hour on a full cluster with modest hardware (root; SEED=...)"
+	@echo "make endurance-short  Run the same test for a few minutes, with a fixed seed (root)"
 	@echo "make mutants      Run mutation testing (JOBS=2, SEED=..., CHANGED=REV)"
 	@echo "make soak         Replay the recorded seeds, then search with new ones (MINUTES=60, SEED=...)"
 	@echo "make bench        Measure the throughput of buckets and block devices"
@@ -73,6 +74,9 @@ chaos: $(VENV)/installed
 
 endurance: $(VENV)/installed-programs
 	@$(BIN)/python -m chaos.endurance $(if $(SEED),--seed $(SEED))
+
+endurance-short: $(VENV)/installed-programs
+	@$(BIN)/python -m chaos.endurance --short --seed 1
 
 mutants: $(VENV)/installed-dev
 	@$(BIN)/python -m tests.search.mutants $(if $(JOBS),--jobs $(JOBS)) $(if $(SEED),--seed $(SEED)) \

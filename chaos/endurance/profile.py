@@ -60,7 +60,7 @@ class EnduranceProfile:
 
 SHORT = EnduranceProfile(
     minutes=3,
-    disk_mib=1024,
+    disk_mib=768,
     link_mbits=400,
     disk_iops=1500,
     disk_mib_per_second=80,
