@@ -132,6 +132,9 @@ STALL_CHECK_SECONDS = 0.25
 REJECTION_SECONDS_MAX = 0.5
 """The time that a rejected peer has to read the error."""
 
+FORWARDING_MEMBERS_MAX = 8
+"""The most members that exchange the slices of an append. Their messages grow with the square."""
+
 RECEIVED_BYTES_PER_CONNECTION_MAX = 64 * MiB
 """Payload bytes of pending requests per connection. Beyond this, the server stops reading from it."""
 

@@ -22,12 +22,16 @@ class GatheredValue:
     def __getitem__(self, bounds: slice) -> memoryview:
         """Return a range of the value, which is copied only if it crosses from one part into the next."""
         start, end, _ = bounds.indices(self.nbytes)
-        size = self._part_bytes
-        views = [
-            self._parts[offset // size][max(start - offset, 0) : end - offset]
-            for offset in range(start - start % size, end, size)
-        ]
+        views = cut_parts(self._parts, self._part_bytes, start, end)
         return views[0] if len(views) == 1 else memoryview(b"".join(views))
+
+
+def cut_parts(parts: Sequence[memoryview], part_bytes: int, start: int, end: int) -> list[memoryview]:
+    """Return a range of the concatenated parts without a copy. Only the last part may be shorter."""
+    return [
+        parts[offset // part_bytes][max(start - offset, 0) : end - offset]
+        for offset in range(start - start % part_bytes, end, part_bytes)
+    ]
 
 
 ValueView = memoryview | GatheredValue

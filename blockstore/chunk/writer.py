@@ -84,6 +84,13 @@ class ChunkWriter:
         moved = (call.moved_at for _, _, calls in self._sent for call in calls.values() if call.has_moved)
         return max(moved, default=-math.inf)
 
+    def on_moved(self, when: float, offset: int) -> None:
+        """Record progress of the appends from `offset` on, whose payload travels in other calls."""
+        for end, _, attempts in self._sent:
+            if end > offset:
+                for attempt in attempts.values():
+                    attempt.on_moved(when)
+
     def abandon_appends(self) -> None:
         """Withdraw the appends that are still queued. No append may follow."""
         for _, _, attempts in self._sent:

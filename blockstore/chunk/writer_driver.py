@@ -19,6 +19,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Any
 
 from blockstore.backoff import backoff_delay
+from blockstore.chunk.forwarding import ForwardedChunk, ForwardingPolicy, SliceCall
 from blockstore.chunk.gathered import GatheredValue, ValueView
 from blockstore.chunk.lateness import MemberLateness
 from blockstore.chunk.node_table import NodeTable
@@ -27,7 +28,7 @@ from blockstore.chunk.watermark import ChunkWatermark
 from blockstore.chunk.writer import ChunkWriter
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.erasure import erasure_code
-from blockstore.codec.messages import AppendFragment, Extent, FragmentAppended, Granted
+from blockstore.codec.messages import AppendFragment, AppendStaged, Extent, FragmentAppended, Granted
 from blockstore.config import KEEPALIVE_SECONDS, MEMBER_LATE_SECONDS, SHARD_ALIGN_BYTES, SHARD_UNIT_BYTES
 from blockstore.errors import (
     BlockStoreError,
@@ -102,10 +103,20 @@ _CHUNK_ENDED = (FragmentSealed, FragmentFull, OffsetMismatch)
 class _Chunk:
     """A granted chunk that this writer appends to."""
 
-    __slots__ = ("core", "error", "in_flight_bytes", "is_closed", "is_provisional", "is_reported", "n_users")
+    __slots__ = (
+        "core",
+        "error",
+        "forwarded",
+        "in_flight_bytes",
+        "is_closed",
+        "is_provisional",
+        "is_reported",
+        "n_users",
+    )
 
     def __init__(self, core: ChunkWriter, *, is_provisional: bool) -> None:
         self.core = core
+        self.forwarded: ForwardedChunk | None = None
         self.is_provisional = is_provisional  # It lacks avoided disks, so the owner seals it after a commit.
         self.in_flight_bytes = 0
         self.n_users = 0
@@ -161,10 +172,11 @@ class DataWriter:
         rng: random.Random,
         chunks_open_max: int = 4,
         keepalive: Callable[[], Awaitable[None]] | None = None,
+        forwarding: ForwardingPolicy | None = None,
     ) -> None:
         """Create a writer. It calls `keepalive` during slow writes, whose grants would otherwise expire."""
         self._caller, self._nodes, self._grant, self._rng = caller, nodes, grant, rng
-        self._chunks_open_max = chunks_open_max
+        self._chunks_open_max, self._forwarding = chunks_open_max, forwarding
         self._open: list[_Chunk] = []
         self._granting: list[Deadline] = []  # of the grants in flight
         self._finished: list[tuple[ChunkId, int]] = []
@@ -326,6 +338,8 @@ class DataWriter:
             )
         core = ChunkWriter(granted.chunk, granted.epoch, placement, capacity, granted.token)
         chunk = _Chunk(core, is_provisional=bool(avoided) and not all(placement.disks))
+        if self._forwarding is not None:
+            chunk.forwarded = self._forwarding.open_chunk(core)
         self._open.append(chunk)
         self.watermark.on_granted(granted.chunk)
         self._advance_watermark()
@@ -355,6 +369,10 @@ class DataWriter:
             log.info("append_failed chunk=%s disk=%d why=%s", chunk.core.chunk, disk, error)
             chunk.error = error
             chunk.core.on_failure(shard_index)
+            if chunk.forwarded is not None:
+                chunk.forwarded.abandon()
+                if isinstance(error, Busy):
+                    chunk.forwarded.policy.pause(self._caller.now())
             self._close(chunk)
             if isinstance(error, StaleEpoch):  # the owner changed, so close all chunks that it granted
                 for open_chunk in list(self._open):
@@ -424,6 +442,8 @@ class DataWriter:
                 self._close(chunk)
                 if not chunk.n_users:
                     core.abandon_appends()
+                    if chunk.forwarded is not None:
+                        chunk.forwarded.abandon()
             self._report(chunk)
 
     def _on_durable(self, chunk: _Chunk, piece: _Piece, deadline: Deadline) -> None:
@@ -503,11 +523,21 @@ class DataWriter:
                 extents = [Extent(core.chunk, offset, length, unit, crc32c(parts[0]))]
         posted = _Piece(extents, length, start + length, offset + unit, now, parity)
         # There must be no await between `reserve` and queuing the last member's append.
+        staging: Collection[DiskId] = ()
+        if (forwarded := chunk.forwarded) is not None and forwarded.policy.should_forward(length, now):
+            staging, by_member = forwarded.disks, dict(zip(core.members, addresses, strict=True))
+            for call in forwarded.post(offset, parts, self.window.in_flight_bytes, now):
+                flight.start(
+                    (call, *call.member), by_member[call.member], call.message, call.payload, call.attempt
+                )
         for (shard_index, disk), address in zip(core.members, addresses, strict=True):
             crc, spec = crcs[shard_index], core.spec(shard_index, offset)
             message = AppendFragment(disk, core.chunk, core.epoch, offset, crc, spec, core.token)
             attempt = core.new_attempt(shard_index)
-            flight.start((posted, shard_index, disk), address, message, payloads[shard_index], attempt)
+            if disk in staging:
+                flight.start((posted, shard_index, disk), address, AppendStaged(message, length), (), attempt)
+            else:
+                flight.start((posted, shard_index, disk), address, message, payloads[shard_index], attempt)
         chunk.in_flight_bytes += length
         self.window.in_flight_bytes += length
         return posted
@@ -534,12 +564,21 @@ class DataWriter:
         if completed is not None:
             self._on_response(chunk, *completed)
             return
+        if chunk.forwarded is not None:
+            chunk.forwarded.share_progress()
         now, moved_at = self._caller.now(), chunk.core.moved_at
         self.window.moved_at = max(self.window.moved_at, moved_at)
         exclude(deadline, oldest.posted, moved_at)
         if now >= float(deadline):
             raise self._timeout_error(view, position)
-        late = self._lateness.find_stalled(chunk.core, now)
+        self._fail_late_members(chunk, oldest, now)
+
+    def _fail_late_members(self, chunk: _Chunk, oldest: _Piece, now: float) -> None:
+        if (forwarded := chunk.forwarded) is None or chunk.core.broken or not forwarded.is_in_transit:
+            late = self._lateness.find_stalled(chunk.core, now)
+        elif not (late := forwarded.find_undelivered(now)):
+            for shard_index, disk in forwarded.find_unexchanged(now):
+                self._member_failed(chunk, shard_index, disk, Busy(f"disk {disk} is too slow to forward"))
         for shard_index, disk in late:
             error = DeadlineExceeded(
                 f"Disk {disk} did not acknowledge a write within {now - oldest.posted:.1f} s."
@@ -555,6 +594,9 @@ class DataWriter:
         piece, shard_index, disk = tag
         if isinstance(outcome, RpcResponse):
             outcome.payload.release()
+            if chunk.forwarded is not None and isinstance(piece, SliceCall):
+                chunk.forwarded.on_response(piece, self._caller.now())
+                return
             try:
                 if not isinstance(outcome.message, FragmentAppended):
                     raise ProtocolViolation(f"Disk {disk} sent an invalid response to a write.")

@@ -21,9 +21,12 @@ import msgspec
 
 from blockstore.backoff import Backoff
 from blockstore.chunk.client import NodeTable, ShortCircuitReader
+from blockstore.chunk.forwarding import ForwardingPolicy
 from blockstore.chunk.node_table import address_in
 from blockstore.client.exact_policies import with_exact_policies
+from blockstore.client.location import read_switch
 from blockstore.client.timeouts import TimeLimit
+from blockstore.codec.feature_level import LEVEL_WITH_FORWARDING
 from blockstore.codec.messages import FetchView, View, VolumeView
 from blockstore.codec.wire.general_messages import Request, check_response
 from blockstore.errors import (
@@ -142,6 +145,8 @@ class ClusterSession:
         self.caller = caller
         self.rng = rng
         self.nodes = NodeTable(host_id)
+        self.forwarding = ForwardingPolicy(self.nodes)
+        self._may_forward = read_switch("BLOCKSTORE_FORWARD", default=True)
         self.session = SessionId(rng.getrandbits(63))
         self._next_number = 1
         self._seeds = tuple(seeds)
@@ -246,6 +251,7 @@ class ClusterSession:
         if previous is None or (view.cluster_id, view.nodes) != (previous.cluster_id, previous.nodes):
             self._addresses = {node.node: address_in(view, node) for node in view.nodes}
             self.nodes.update(view)
+            self.forwarding.is_enabled = self._may_forward and view.level >= LEVEL_WITH_FORWARDING
             self._outdated.clear()
         self._view = view
 

@@ -149,7 +149,12 @@ class VolumeSession(CombiningSession):
     ) -> None:
         super().__init__(cluster, name, kind, volume)
         self._writer = DataWriter(
-            cluster.caller, cluster.nodes, self._grant, cluster.rng, keepalive=self._try_keepalive
+            cluster.caller,
+            cluster.nodes,
+            self._grant,
+            cluster.rng,
+            keepalive=self._try_keepalive,
+            forwarding=cluster.forwarding,
         )
         self._watermark = self._writer.watermark
         self.streams = StreamSessions(self._new_sibling, cluster.caller.now)

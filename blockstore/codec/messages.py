@@ -197,6 +197,7 @@ class LinkProbe(WireStruct, frozen=True, tag=95):
 
 WireMessage = (
     Ok | Failed | Hello | Welcome | Ping | ProbeNode | Diagnosis
+    | StageSlice | AppendStaged
     | FragmentSpec | AppendFragment | FragmentAppended | ReadFragments | FragmentData | Fence | Fenced
     | SealFragment
     | DeleteFragment | ListFragments | FragmentList | RepairFragment | FindFragments

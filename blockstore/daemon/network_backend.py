@@ -12,7 +12,14 @@ import trio
 
 from blockstore.codec.credential import Bundle, read_bundle
 from blockstore.codec.frame import FrameWire
-from blockstore.codec.messages import AppendFragment, Hello, ReadFragments, VolumeCall
+from blockstore.codec.messages import (
+    AppendFragment,
+    AppendStaged,
+    Hello,
+    ReadFragments,
+    StageSlice,
+    VolumeCall,
+)
 from blockstore.config import HTTP_CONNECTIONS_MAX, HTTP_HEADER_BYTES_MAX, HTTP_SECONDS_MAX
 from blockstore.daemon.backends import AuthCallbacks, NodeBus
 from blockstore.daemon.base_backend import BaseBackend
@@ -98,7 +105,7 @@ def may_use_reserve(call: IncomingCall) -> bool:
     Fragments are transferred for clients that an owner has admitted. Jobs may have the role `admin`, so that
     role gives no access to volumes.
     """
-    if isinstance(call.message, AppendFragment | ReadFragments):
+    if isinstance(call.message, AppendFragment | AppendStaged | StageSlice | ReadFragments):
         return True
     return call.peer.role in ("admin", "join") and not isinstance(call.message, VolumeCall)
 

@@ -29,6 +29,7 @@ from blockstore.codec.files.superblock import decode_superblock
 from blockstore.codec.messages import (
     AddDisk,
     AppendFragment,
+    AppendStaged,
     CheckDisk,
     CompareFragments,
     Fence,
@@ -41,6 +42,7 @@ from blockstore.codec.messages import (
     ProbeNode,
     ReadFragments,
     RepairFragment,
+    StageSlice,
     Vitals,
     VolumeCall,
 )
@@ -69,6 +71,7 @@ from blockstore.error_codes import unsupported_request
 from blockstore.errors import BlockStoreError, Busy, InvalidRequest, PermissionDenied
 from blockstore.ids import DiskId, NodeId, VolumeId
 from blockstore.node.disk.cache_eviction import evict_cold_fragments
+from blockstore.node.forwarding import SliceForwarder
 from blockstore.node.local_fragments import LocalFragments
 from blockstore.node.repair import FragmentRepairer
 from blockstore.node.scrub_driver import Scrubber
@@ -304,6 +307,14 @@ class StorageNode:
         blocks = BlockCache(backend.memory_shares.blocks)
         self.memory = NodeMemory(backend.memory_shares, blocks, backend.buffers)
         self.memory.include_connections(backend.connections)
+        self._forwarder = SliceForwarder(
+            self._server,
+            network,
+            nodes,
+            backend.clock,
+            backend.buffers,
+            lambda: self.memory.budget.shares.total,
+        )
         self._owner_services = OwnerServices(
             node_file.node,
             backend.clock,
@@ -330,7 +341,7 @@ class StorageNode:
             self.control,
             self.disks,
             self.host,
-            (self._repairer, self._scrubber, self.memory),
+            (self._repairer, self._scrubber, self._forwarder, self.memory),
             self.backend.metrics,
         )
         self.metrics_address = await stack.enter_async_context(self.backend.listen_http(endpoint.respond))
@@ -359,6 +370,7 @@ class StorageNode:
         data_disks, guard = self._data_disks, self.guard
         nursery.start_soon(self._own_volumes)
         if node_file.security != "embedded":
+            nursery.start_soon(self._forwarder.run)
             nursery.start_soon(probe_data_ports, self.control, network, backend, self._probes)
             nursery.start_soon(guard.wrap("owner balancing", balance_owners, self._owner_services, self.host))
         if not backend.is_read_only:
@@ -495,7 +507,7 @@ class StorageNode:
         if _decides_chunk_ends(call.message) and not self.control.may_report_chunk_ends:
             call.fail(Busy("this node is still starting"))
             return
-        for part in (self._server, self.host, self.control, self._repairer, self._scrubber):
+        for part in (self._server, self.host, self._forwarder, self.control, self._repairer, self._scrubber):
             if part.handle(call):
                 return
         if isinstance(call.message, Ping):
@@ -517,6 +529,8 @@ class StorageNode:
         """Implement `FindProgress` for the requests whose work grows with bytes."""
         if isinstance(message, AppendFragment | ReadFragments):
             return self._server.find_progress(message)
+        if isinstance(message, StageSlice | AppendStaged):
+            return self._forwarder.find_progress(message)
         if isinstance(message, RepairFragment | CompareFragments):
             return self._repairer.find_progress(message)
         return self.host.find_progress(message) if isinstance(message, VolumeCall) else -math.inf

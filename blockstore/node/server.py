@@ -68,8 +68,9 @@ RANGES_MAX = 4_096
 POOLED_BYTES_MIN = 64 * KiB
 """Reads of at least this size use pooled buffers. Smaller buffers are cheaper to allocate than to pool."""
 
+WRITER_ROLES = ("node", "admin", "write", "edit")
 _ROLES: dict[type[Any], tuple[str, ...]] = {
-    AppendFragment: ("node", "admin", "write", "edit"),
+    AppendFragment: WRITER_ROLES,
     ReadFragments: ("node", "admin", "write", "edit", "read", "mirror"),
     LocateFragment: ("node", "admin", "write", "edit", "read", "mirror"),
     Fence: ("node",),
@@ -118,6 +119,8 @@ class FragmentServer:
         `lists_disks` returns True if owners understand which disks a fence response covers.
         """
         self.disks = disks
+        self.defer_append: Callable[[IncomingCall, AppendFragment], bool] = lambda _call, _append: False
+        """Returns True if it has taken over a client's append, which it passes to `handle` later."""
         self._throttle = BackgroundThrottle() if pace is None else pace
         self._clock = clock
         self._missing, self._lists_disks = missing, lists_disks
@@ -155,43 +158,46 @@ class FragmentServer:
         handler(call, message)
         return True
 
-    def _append(self, call: IncomingCall, message: AppendFragment) -> None:
-        """Validate and authorize an append, then pass it to its disk."""
+    def check_append(self, peer: Peer, message: AppendFragment, n_bytes: int) -> FragmentStore:
+        """Return the disk of an append, or raise if the append is invalid or not authorized."""
         disk = self.disks.get(message.disk)
         if disk is None:
-            call.payload.release()
-            call.fail(self._no_disk(message.disk))
-            return
-        payload = call.payload
-        if len(payload) > config.APPEND_BYTES_MAX:
-            payload.release()
-            call.fail(
-                InvalidRequest(
-                    f"Invalid request from the client: an append can be at most {config.APPEND_BYTES_MAX} "
-                    "bytes."
-                )
+            raise self._no_disk(message.disk)
+        if n_bytes > config.APPEND_BYTES_MAX:
+            raise InvalidRequest(
+                f"Invalid request from the client: an append can be at most {config.APPEND_BYTES_MAX} bytes."
             )
-            return
-        if call.peer.role != "node" and not self._is_granted(call.peer, message):
-            payload.release()
-            peer_name, target = str(call.peer).capitalize(), f"chunk {message.chunk} in epoch {message.epoch}"
-            call.fail(PermissionDenied(f"{peer_name} is not authorized to write to {target}."))
-            return
+        if peer.role != "node" and not self._is_granted(peer, message):
+            target = f"chunk {message.chunk} in epoch {message.epoch}"
+            raise PermissionDenied(f"{str(peer).capitalize()} is not authorized to write to {target}.")
+        return disk
 
+    def _append(self, call: IncomingCall, message: AppendFragment) -> None:
+        """Validate and authorize an append, then pass it to its disk."""
+        payload = call.payload
+        n_bytes = len(payload)
+        try:
+            disk = self.check_append(call.peer, message, n_bytes)
+        except BlockStoreError as error:
+            payload.release()
+            call.fail(error)
+            return
+        if message.grant and self.defer_append(call, message):
+            return
         store, queue = self._queues.get(message.disk, (None, None))
         if store is not disk or queue is None:  # The I/O of a disk that was detached may never end.
             queue = AppendQueue(self._clock.now)
             self._queues[message.disk] = disk, queue
-        if len(payload) < LARGE_BYTES_MIN and message.chunk not in queue.chunks:
+        if n_bytes < LARGE_BYTES_MIN and message.chunk not in queue.chunks:
             self._start_append(disk, call)
         elif queue.is_full:
             payload.release()
             call.fail(Busy(f"the write queue of disk {message.disk} is full"))
-        elif queue.chunks and (error := _find_stall(disk)):
+        elif queue.chunks and (stall := _find_stall(disk)):
             payload.release()
-            call.fail(error)
+            call.fail(stall)
         else:
-            queue.submit(message.chunk, len(payload), partial(self._start_queued, disk, call))
+            queue.submit(message.chunk, n_bytes, partial(self._start_queued, disk, call))
 
     def _start_queued(self, disk: FragmentStore, call: IncomingCall, on_ended: Callable[[], None]) -> None:
         """Start an append that may have waited, unless its disk was detached meanwhile."""

@@ -37,6 +37,29 @@ class AppendFragment(Request[FragmentAppended], frozen=True, tag=11):
     grant: bytes = b""  # From a client: the token of the chunk's grant.
 
 
+class StageSlice(Request[Ok], frozen=True, tag=281):
+    """A part of an append's payload. The response is sent once this disk's node and the targets' have it.
+
+    A slice is only in memory. It reaches a disk through `AppendStaged`. An empty one serves as a receipt for
+    the requests before it.
+    """
+
+    disk: DiskId
+    chunk: ChunkId
+    offset: int  # of the append in the fragment
+    length: int  # of the append
+    start: int  # of the slice in the append
+    targets: tuple[DiskId, ...] = ()  # From a client: the other members, to which the node forwards it.
+    grant: bytes = b""  # From a client: the token of the chunk's grant.
+
+
+class AppendStaged(Request[FragmentAppended], frozen=True, tag=282):
+    """An append whose payload of `length` bytes arrives in slices, before or after this request."""
+
+    append: AppendFragment
+    length: int
+
+
 UNKNOWN_CRC = -1
 """A placeholder for an unknown checksum."""
 

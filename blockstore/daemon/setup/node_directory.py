@@ -23,6 +23,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
+from blockstore.client.location import read_switch
 from blockstore.errors import InvalidRequest, NotAStore, UnknownFormat, of_store_file
 from blockstore.ids import DiskId, NodeId
 from blockstore.node.disk.slots_driver import FOLDER
@@ -275,15 +276,13 @@ def host_id() -> str:
     Raises:
         InvalidRequest: `BLOCKSTORE_REMOTE` is neither 0 nor 1.
     """
-    remote = os.environ.get(REMOTE_VARIABLE) or "0"
-    if remote not in ("0", "1"):
-        raise InvalidRequest(f"{REMOTE_VARIABLE} is {remote!r}. Set it to 1 or 0.")
+    is_remote = read_switch(REMOTE_VARIABLE, default=False)
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         shared = f"{boot} {os.stat('/proc/self/ns/net').st_ino}"
     except OSError:
         return ""
-    return f"{shared} {os.getpid()}" if remote == "1" else shared
+    return f"{shared} {os.getpid()}" if is_remote else shared
 
 
 def parse_listen(text: str) -> tuple[str, int]:

@@ -23,7 +23,7 @@ def test_each_byte_crosses_about_once(seed):
 
 def test_explicit_timeout_counts_all_time():
     async def script(slow):
-        slow.limit(client_mbit=10)
+        slow.limit(client_mbit=3)
         began = trio.current_time()
         with pytest.raises(Unavailable):
             await slow.bucket.put("a", DATA, timeout=30.0)
@@ -101,7 +101,7 @@ def test_wait_for_a_stall_outlasts_a_slow_write():
             assert await slow.bucket.exists("a")
 
         slow.limit(client_mbit=10)
-        _, seconds = await slow.measure(partial(slow.bucket.put, "a", DATA[: 2 * MiB]), wait)
+        _, seconds = await slow.measure(partial(slow.bucket.put, "a", DATA[: 6 * MiB]), wait)
         assert 7 < seconds < 8
 
     run(script)
@@ -150,6 +150,6 @@ def test_first_append_is_in_transit_while_the_owner_lists_the_disks(monkeypatch)
     async def script(slow):
         slow.limit(client_mbit=10)
         await slow.bucket.put("a", DATA[: 4 * MiB])
-        assert slow.world.links.sent_bytes[CLIENT] < LARGE_COST_MAX * 3 * 4 * MiB
+        assert slow.world.links.sent_bytes[CLIENT] < LARGE_COST_MAX * 4 * MiB
 
     run(script)

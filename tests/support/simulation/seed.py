@@ -132,6 +132,8 @@ def run_seed(
     drawn = settings.draw(rng) | settings.draw_hibernation(random.Random(f"hibernation {seed}"))
     if seed % SEEDS_TO_ONE_RELAYED == RELAYED_IN and seed not in REGRESSION_SEEDS:
         drawn |= settings.RELAYED
+    if random.Random(f"forwarding {seed}").random() < 0.5:
+        drawn |= settings.FORWARDING
     if seed % SEEDS_TO_ONE_RETIRING == RETIRING_IN and seed not in REGRESSION_SEEDS:
         drawn |= settings.RETIRING
     drawn |= overrides or {}

@@ -98,6 +98,9 @@ HIBERNATION_CHOICES: dict[str, Sequence[int | float]] = {
 RELAYED: dict[str, int | float] = {"ALL_TO_ALL_NODES_MAX": 1, "BRIEFS_PER_SUMMARY": 2, "PORTS_PER_ROUND": 2}
 """Settings with which a small cluster relays heartbeats like a large one."""
 
+FORWARDING: dict[str, int | float] = {"FORWARDED_BYTES_MIN": 4 * KiB, "FORWARDED_SLICE_BYTES_MIN": 4 * KiB}
+"""Settings with which members forward the small appends of a seed."""
+
 RETIRING: dict[str, int | float] = {"PINNED_BYTES_MIN": 1, "RETIRE_IDLE_SECONDS": 0.2}
 """Settings with which owners seal their mostly dead journal and packing chunks in every short pause."""
 

@@ -38,7 +38,7 @@ CLIENTS = "FetchAccessKey FetchAdmission FetchAuditTrail FetchDeleteLogging"
 EDITORS = "CreateVolume FlattenVolume SetBucketSetting"
 EDITORS_AND_NODES = """
     Put Delete WriteMany Restore Grant SnapshotCreate SnapshotClone AppendFragment HoldChanges ChangeKeys
-    RetireNames JoinKeys SkipSequences ChangeSetting ChangeVersions
+    RetireNames JoinKeys SkipSequences ChangeSetting ChangeVersions StageSlice AppendStaged
 """
 WRITERS = "ChangeArchive RecordArchiveCheck DeleteVolume ChangePolicy SetSchedule"
 WRITERS_AND_NODES = "SnapshotDelete SnapshotHold NoteBackup NoteBackupLocks ChangeExpiry RecordExpiryRun"
