@@ -33,7 +33,8 @@ LEVELS: Final = {
     7: (
         "Floors of open journal chunks; reports of unreadable fragment files and of refused clients; "
         "cache leases; the hosts and processes of mounts; public access blocks and ownership controls; "
-        "warnings about the locks of backups; expiry that keeps null versions; forwarded appends."
+        "warnings about the locks of backups; expiry that keeps null versions; forwarded appends; "
+        "sync caches."
     ),
 }
 
@@ -90,6 +91,7 @@ LEVEL_WITH_SITES: Final = 6
 LEVEL_WITH_SNAPSHOT_NOTES: Final = 6
 """The feature level with notes, aliases and reserved slots for snapshots, and with mirrored undo logs."""
 LEVEL_WITH_SPACE_USAGE: Final = 7
+LEVEL_WITH_SYNC_CACHE: Final = 7
 LEVEL_WITH_SYNC_MARKERS: Final = 6
 LEVEL_WITH_UPLOADS: Final = 4
 LEVEL_WITH_VERIFYING: Final = 5

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import trio
 
-from blockstore.codec.feature_level import LEVEL_WITH_SYNC_MARKERS
+from blockstore.codec.feature_level import LEVEL_WITH_SYNC_CACHE, LEVEL_WITH_SYNC_MARKERS
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.transactions.decommission import add_disk
@@ -25,7 +25,7 @@ from blockstore.control.transactions.disk_removal import MissingDisk, record_pre
 from blockstore.daemon.backends import NodeBackend
 from blockstore.daemon.default_memory import read_embedded_budget
 from blockstore.daemon.disks.replacement import replace_empty_disks
-from blockstore.daemon.disks.startup_sync import sync_node_files
+from blockstore.daemon.disks.startup_sync import save_sync_cache, sync_node_files
 from blockstore.daemon.embedded_backend import EmbeddedBackend
 from blockstore.daemon.embedded_logging import silence_routine_warnings
 from blockstore.daemon.node import StartFlags, StorageNode, open_node
@@ -47,6 +47,7 @@ from blockstore.errors import AlreadyExists, NotAStore, StoreLocked, Transaction
 from blockstore.ids import DiskId
 from blockstore.node.disk.formatting import format_disk, is_blank, read_superblock
 from blockstore.runtime.disk.directory_lock import DirectoryLock
+from blockstore.runtime.disk.file_sync import SyncCache
 from blockstore.runtime.interfaces import Address
 from blockstore.runtime.loop.owned_nursery import OwnedNursery
 from blockstore.runtime.machine.file_systems import warn_if_unreliable
@@ -151,8 +152,7 @@ async def run_embedded(
         lock.set_starting(True)
     with lock or nullcontext():
         stored = first.read_embedded()
-        if not read_only:
-            await trio.to_thread.run_sync(sync_node_files, first)
+        sync_cache = SyncCache() if read_only else await trio.to_thread.run_sync(sync_node_files, first)
         node_file = find_disks(first, stored, paths, accept_empty_disks=accept_empty_disks)
         if not read_only:
             claim_disks(first, node_file, paths)
@@ -171,6 +171,7 @@ async def run_embedded(
             warn_if_unreliable(paths)
         budget_bytes = memory_bytes or read_embedded_budget()
         backend = EmbeddedBackend(first, node_file, lock, read_only=read_only, memory_bytes=budget_bytes)
+        backend.sync_cache = sync_cache
         async with open_node(node_file, backend) as node:
             if lost_disks := [location for location in listed_disks if location not in node_file.disks]:
                 await _report_lost_disks(node, lost_disks)
@@ -194,9 +195,12 @@ async def run_embedded(
             finally:  # Also run after an error, because the application may fail on every run.
                 await background.close()
                 if not read_only:
-                    node.disk_set.expect_clean_close(node.control.last_known_views.common_level())
+                    level = node.control.last_known_views.common_level()
+                    node.disk_set.expect_clean_close(level)
                     await node.shorten_journals(is_alone=not backend.has_clients)
                     backend.writes_sync_markers = _may_write_sync_markers(node)
+                    if backend.writes_sync_markers and level >= LEVEL_WITH_SYNC_CACHE:
+                        save_sync_cache(first, sync_cache)
 
 
 def _may_write_sync_markers(node: StorageNode) -> bool:

@@ -23,6 +23,7 @@ from blockstore.ids import VolumeId
 from blockstore.metrics import Metric
 from blockstore.runtime.disk.copy_on_write import open_copy_on_write_disk
 from blockstore.runtime.disk.directory_lock import DirectoryLock, is_mount_announced
+from blockstore.runtime.disk.file_sync import SyncCache
 from blockstore.runtime.disk.real_disk import open_real_disk
 from blockstore.runtime.http.messages import HttpHandler
 from blockstore.runtime.interfaces import (
@@ -78,6 +79,7 @@ class EmbeddedBackend(BaseBackend):
         self._handler: Handler | None = None
         self.has_clients = False
         """True if other processes were connected when `share` ended. They fail over to the next server."""
+        self.sync_cache = SyncCache()
         self.writes_sync_markers = False
         """Set before a clean close, so that each disk that closes prepares its next open."""
 
@@ -115,7 +117,7 @@ class EmbeddedBackend(BaseBackend):
                     raise
                 await trio.sleep(_POLL_SECONDS)
         async with open_real_disk(path, lock) as disk:
-            startup_sync = StartupSync()
+            startup_sync = StartupSync(self.sync_cache)
             disk.sync_strategy = startup_sync.sync
             try:
                 yield disk

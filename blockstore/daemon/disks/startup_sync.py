@@ -8,16 +8,21 @@ file system is synced. docs/design/embedded.md lists the crash points. All funct
 from __future__ import annotations
 
 import logging
+import os
 import time
 from array import array
+from contextlib import suppress
 from pathlib import Path
 
+from blockstore.codec.files.sync_cache import NAME as CACHE
+from blockstore.codec.files.sync_cache import decode_sync_cache, encode_sync_cache
 from blockstore.codec.files.sync_marker import NAME as MARKER
 from blockstore.codec.files.sync_marker import encode_sync_marker
 from blockstore.daemon.setup.node_directory import NodeDirectory
 from blockstore.errors import BlockStoreError
 from blockstore.runtime.disk import file_sync
 from blockstore.runtime.disk.directory_lock import LOCK_NAME
+from blockstore.runtime.disk.file_sync import SyncCache
 from blockstore.runtime.disk.real_disk import translate_os_error
 from blockstore.runtime.interfaces import DiskIo
 
@@ -26,27 +31,50 @@ log = logging.getLogger("blockstore.daemon")
 CLOSING_SECONDS_MAX = 3.0
 """The time that a close spends on syncing files before it gives up the marker."""
 
-_IGNORED = (LOCK_NAME, MARKER, "lost+found")
+_CACHE_BYTES_MAX = 1 << 20
+_IGNORED = (LOCK_NAME, MARKER, CACHE, "lost+found")
 
 
-def sync_node_files(directory: NodeDirectory) -> None:
+def _open_without_links(path: str, flags: int) -> int:
+    return os.open(path, flags | os.O_NOFOLLOW, 0o666)
+
+
+def _take_sync_cache(directory: NodeDirectory) -> SyncCache:
+    """Read and empty the cache, so that a killed process leaves none. Its directory does not change."""
+    try:
+        with open(directory.control / CACHE, "r+b", opener=_open_without_links) as file:
+            content = file.read(_CACHE_BYTES_MAX)
+            file.truncate(0)
+    except OSError:
+        return SyncCache()
+    return SyncCache(decode_sync_cache(content))
+
+
+def save_sync_cache(directory: NodeDirectory, cache: SyncCache) -> None:
+    """Spare the next open the syncs of what stays unchanged. A failure only costs time."""
+    with suppress(OSError), open(directory.control / CACHE, "ab", opener=_open_without_links) as file:
+        file.write(encode_sync_cache(cache.durable))
+
+
+def sync_node_files(directory: NodeDirectory) -> SyncCache:
     """Make `node.json` and `control/` durable, which a killed process or a copy may have left unsynced."""
+    cache = _take_sync_cache(directory)
     try:
         listing = file_sync.read_listing(directory.control, _IGNORED)
-        if not (
-            listing is not None
-            and file_sync.try_sync_paths([directory.path / "node.json"])
-            and file_sync.try_sync_files(directory.control, listing.files, listing.directories)
+        if listing is None or not file_sync.try_sync_files(
+            directory.control, listing.files, listing.directories, cache, [directory.path / "node.json"]
         ):
             file_sync.sync_file_system(directory.control)
     except OSError as error:
         raise translate_os_error(error, str(directory.path)) from error
+    return cache
 
 
 class StartupSync:
     """Syncs one locked disk when it is opened, and prepares the next open when it is closed."""
 
-    def __init__(self) -> None:
+    def __init__(self, cache: SyncCache) -> None:
+        self._cache = cache
         self._durable: array[int] | None = None
         """The hashes of the stamps that were durable at the open, or None if they are unknown."""
 
@@ -64,7 +92,8 @@ class StartupSync:
             return
         newest = set(listing.find_newest())
         is_unchanged = marker == encode_sync_marker(listing.files)
-        if not file_sync.try_sync_files(root, newest if is_unchanged else listing.files, listing.directories):
+        files = newest if is_unchanged else listing.files
+        if not file_sync.try_sync_files(root, files, listing.directories, self._cache):
             file_sync.sync_file_system(root)
         self._durable = array("q", (hash(file) for file in listing.files if file not in newest))
 
@@ -83,7 +112,7 @@ class StartupSync:
             for file in changed:
                 if time.monotonic() > deadline or not file_sync.try_sync_paths([root / file.name]):
                     return
-            if file_sync.try_sync_files(root, (), listing.directories):
+            if file_sync.try_sync_files(root, (), listing.directories, SyncCache()):
                 disk.replace_file(MARKER, encode_sync_marker(listing.files))
         except (OSError, BlockStoreError) as error:
             log.info("sync_marker_not_written directory=%s why=%s", root, error)

@@ -6,7 +6,7 @@ import ctypes
 import errno
 import os
 import stat
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -14,6 +14,9 @@ N_SYNCS_MAX = 256
 """The most files that are synced one by one. Each sync can cost a flush of the device's cache."""
 
 _CANNOT_SYNC = (errno.EACCES, errno.EPERM, errno.ENOENT, errno.EINVAL, errno.EROFS)
+
+DeviceStamp = tuple[int, int, int, int]
+"""The device, inode number, size and change time of a file or directory."""
 
 
 class FileStamp(NamedTuple):
@@ -60,7 +63,38 @@ def read_listing(root: Path, ignored: Collection[str] = ()) -> TreeListing | Non
     return listing
 
 
-def try_sync_files(root: Path, files: Collection[FileStamp], directories: Collection[str]) -> bool:
+class SyncCache:
+    """Syncs files and directories, except those that have not changed since an earlier sync."""
+
+    def __init__(self, earlier: Collection[DeviceStamp] = ()) -> None:
+        self._earlier = earlier
+        self.durable = set[DeviceStamp]()
+        """The stamps that this process has synced or found unchanged."""
+
+    def try_sync(self, paths: Sequence[Path]) -> bool:
+        """Act like `try_sync_paths`."""
+        try:
+            stamps = [
+                (info.st_dev, info.st_ino, info.st_size, info.st_ctime_ns) for info in map(os.stat, paths)
+            ]
+        except OSError:
+            return False
+        known = self.durable.union(self._earlier)
+        if not try_sync_paths(path for path, stamp in zip(paths, stamps, strict=True) if stamp not in known):
+            return False
+        # An entry can change without a new stamp until the clock ticks. A newer entry proves that it has.
+        newest_ns = max(stamp[-1] for stamp in stamps)
+        self.durable.update(stamp for stamp in stamps if stamp[-1] < newest_ns or stamp in known)
+        return True
+
+
+def try_sync_files(
+    root: Path,
+    files: Collection[FileStamp],
+    directories: Collection[str],
+    cache: SyncCache,
+    extra: Sequence[Path] = (),
+) -> bool:
     """Sync these entries of `root`, and the directories that lead to it, which a copy or move has changed.
 
     Return False if they are too many, or if one cannot be synced on its own. An I/O error is raised.
@@ -71,7 +105,7 @@ def try_sync_files(root: Path, files: Collection[FileStamp], directories: Collec
     device = root.stat().st_dev
     parents = [parent for parent in root.parents if parent.stat().st_dev == device]
     names = [*(file.name for file in files), *directories]
-    return try_sync_paths([*(root / name for name in names), root, *parents])
+    return cache.try_sync([*extra, *(root / name for name in names), root, *parents])
 
 
 def try_sync_paths(paths: Iterable[Path]) -> bool:

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import blockstore
+from blockstore.codec.files.sync_cache import NAME as CACHE
 from blockstore.codec.files.sync_marker import NAME as MARKER
 from blockstore.daemon import embedded
 from blockstore.runtime.disk import file_sync, real_disk
@@ -54,8 +55,43 @@ def reopen(directory):
         assert store.bucket("b").get("x") == b"1"
 
 
-def test_small_store_syncs_each_file_and_directory(small, synced):
-    paths = {small.parent, small, *(path for path in small.rglob("*") if path.name != "lock")}
+def test_reopening_syncs_only_what_has_changed(small, synced):
+    unchanged, changed = small / "disk-1/extra-0", small / "disk-1/extra-1"
+    for file in (unchanged, changed):
+        file.write_bytes(b"old")
+    reopen(small)
+    reopen(small)
+    before = changed.stat()
+    changed.write_bytes(b"new")
+    os.utime(changed, ns=(before.st_atime_ns, before.st_mtime_ns))
+    synced.clear()
+    reopen(small)
+    assert {changed, small / "control/raft/vote"} <= set(synced)
+    assert not {unchanged, small / "node.json", small / "disk-1/superblock", FILE_SYSTEM} & set(synced)
+    synced.clear()
+    reopen(small.rename(small.with_name("moved")))
+    assert small.parent in synced
+
+
+def test_entry_of_the_current_clock_tick_is_synced_again(tmp_path, synced):
+    cache = file_sync.SyncCache()
+    assert cache.try_sync([tmp_path])
+    assert cache.try_sync([tmp_path])
+    assert synced == [tmp_path] * 2
+
+
+@pytest.mark.parametrize("event", ["kill", "copy", "damaged cache"])
+def test_small_store_syncs_each_file_and_directory(small, synced, event):
+    reopen(small)
+    if event == "kill":
+        program = "import blockstore, os\nstore = blockstore.open('.')\nos._exit(0)"
+        subprocess.run([sys.executable, "-c", program], cwd=small, check=True)
+    elif event == "copy":
+        subprocess.run(["cp", "-a", small, small := small.with_name("copy")], check=True)
+    else:
+        os.truncate(small / "control" / CACHE, (small / "control" / CACHE).stat().st_size - 32)
+    synced.clear()
+    paths = {small.parent, small, *(path for path in small.rglob("*") if path.name not in ("lock", CACHE))}
     with blockstore.open(small):
         assert paths - set(synced) == set()
     assert FILE_SYSTEM not in synced
