@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from typing import Literal
 
+from blockstore.chunk.forwarding import FORWARDED_BYTES_MIN
 from blockstore.ids import KiB, MiB
 
 REPLICATED, CODED = "replicated(3)", "ec(2,1)"
@@ -25,7 +26,8 @@ class FlowCase:
     operation: Literal["put", "get", "batch", "first-get", "mixed"]
     size_bytes: int
     mbits: int = 1000
-    bottleneck: Literal["client", "nodes", "disks", "all"] = "client"
+    bottleneck: Literal["client", "nodes", "disks", "all", "hosts"] = "client"
+    """With `hosts`, every link is limited, and the busiest sender is measured."""
     n_clients: int = 1  # Each client is a process.
     n_tasks: int = 1  # The threads or tasks of each client.
     n_rounds: int = 1
@@ -64,7 +66,8 @@ def _transfer_cases() -> Iterator[FlowCase]:
         for n_clients, size_mib in ((1, single_mib), (8, shared_mib)):
             case = FlowCase(
                 f"{operation}-{mbits}-x{n_clients}", operation, int(size_mib * MiB), mbits,
-                n_clients=n_clients, n_copies=3 if is_put else 1, amplification_max=1.05,
+                n_clients=n_clients, amplification_max=1.05,
+                n_copies=3 if is_put and size_mib * MiB < FORWARDED_BYTES_MIN else 1,
                 share_min=0.8 if mbits < 1000 or (is_put and n_clients == 8) else None,
             )  # fmt: skip
             yield case
@@ -82,6 +85,8 @@ _GET_FAULTS: tuple[Fault, ...] = ("killed", "frozen", "slow")
 
 CASES = (
     *_transfer_cases(),
+    FlowCase("put-100-32mib", "put", 32 * MiB, 100, "hosts", share_min=0.8, amplification_max=1.05),
+    FlowCase("put-100-4mib", "put", 4 * MiB, 100, "hosts", n_rounds=8, share_min=0.6, amplification_max=1.05),
     _JOURNAL,
     replace(_JOURNAL, name="journal-nodes-10", bottleneck="nodes", n_copies=2),
     FlowCase(
@@ -97,8 +102,7 @@ CASES = (
     ),
     _DISK,
     replace(_DISK, name="disk-x24", n_tasks=3),
-    # Only the two healthy members need a copy.
-    *(FlowCase(f"fault-put-{fault}", "put", 8 * MiB, fault=fault, n_copies=2) for fault in _PUT_FAULTS),
+    *(FlowCase(f"fault-put-{fault}", "put", 8 * MiB, fault=fault) for fault in _PUT_FAULTS),
     *(FlowCase(f"fault-get-{fault}", "get", 16 * MiB, fault=fault) for fault in _GET_FAULTS),
     FlowCase("fault-first-get-slow", "first-get", 4 * MiB, fault="slow"),
     FlowCase("fault-frozen-owner", "put", 4 * KiB, fault="frozen-owner"),

@@ -114,6 +114,7 @@ class _FlowRun:
         # Saturating the links of three nodes takes three client links.
         hosts = CLIENT_HOSTS if case.bottleneck == "all" else CLIENT_HOSTS[:1]
         limited: dict[str, Sequence[int]] = {"client": hosts, "nodes": NODE_HOSTS, "all": NODE_HOSTS + hosts}
+        limited["hosts"] = limited["all"]
         with ExitStack() as stack:
             clients = []
             for index, job in enumerate(self._jobs):
@@ -137,8 +138,9 @@ class _FlowRun:
         match self._case.bottleneck:
             case "client":
                 return [("received" if self._jobs[0].operation == "get" else "sent", CLIENT_HOSTS[0])]
-            case "nodes":
-                return [max((("sent", host) for host in NODE_HOSTS), key=self._traffic.__getitem__)]
+            case "nodes" | "hosts":
+                senders = NODE_HOSTS + (CLIENT_HOSTS if self._case.bottleneck == "hosts" else ())
+                return [max((("sent", host) for host in senders), key=self._traffic.__getitem__)]
             case "disks":
                 return [("written", host) for host in NODE_HOSTS]
             case "all":
@@ -146,11 +148,9 @@ class _FlowRun:
 
     def _needed_bytes(self, operation: TimedOperation) -> float:
         case = self._case
-        return case.size_bytes * (
-            len(NODE_HOSTS)
-            if case.bottleneck in ("disks", "all") and operation.kind == "put"
-            else case.n_copies
-        )
+        if case.bottleneck == "all" and operation.kind == "put":  # The nodes send all copies but one.
+            return case.size_bytes * (2 * len(NODE_HOSTS) - 1)
+        return case.size_bytes * (len(NODE_HOSTS) if case.bottleneck == "disks" else case.n_copies)
 
     def _run_phase(self, clients: Sequence[WorkerProcess], n_rounds: int, seconds: float = 0) -> FlowResult:
         before, start = self._read_counters(), time.monotonic()

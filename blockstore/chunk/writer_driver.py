@@ -424,6 +424,8 @@ class DataWriter:
                     pending.append(piece)
                     posted_end = piece.value_end
                 if core.broken or not pending:
+                    if pending and chunk.forwarded is not None and isinstance(chunk.error, Busy):
+                        await self._collect_failures(chunk, flight)
                     return position
                 await self._wait(chunk, flight, pending[0], deadline, view, position)
                 while pending and pending[0].fragment_end <= core.acknowledged:
@@ -445,6 +447,12 @@ class DataWriter:
                     if chunk.forwarded is not None:
                         chunk.forwarded.abandon()
             self._report(chunk)
+
+    async def _collect_failures(self, chunk: _Chunk, flight: CallGroup) -> None:
+        """Wait briefly for the error of a dead member, which those that forward to it may have overtaken."""
+        until = self._caller.now() + _GRACE_SECONDS
+        while (completed := await flight.next(until)) is not None:
+            self._on_response(chunk, *completed)
 
     def _on_durable(self, chunk: _Chunk, piece: _Piece, deadline: Deadline) -> None:
         self.window.moved_at = now = self._caller.now()

@@ -107,7 +107,7 @@ def test_writers_beyond_the_memory_limit_send_directly_for_a_while(monkeypatch):
 
     async def script(slow):
         slow.limit(client_mbit=1_000, node_mbit=100)
-        assert await count_copies(slow, *(DATA[n : n + MiB] for n in range(6))) > 2
+        assert await count_copies(slow, *(DATA[n : n + MiB] for n in range(6))) > (5 + 3) / 6
         assert sum_metric(slow, "forwarding_failures_total")
         await trio.sleep(3)
         assert sum_metric(slow, "staged_bytes") == 0
