@@ -19,6 +19,7 @@ from blockstore.codec.feature_level import (
 )
 from blockstore.codec.frame import BusWire
 from blockstore.codec.messages import ClusterSummary, Heartbeat, LeaseGranted, LinkProbe
+from blockstore.config import HEARTBEAT_SECONDS
 from blockstore.control.announcer import NodeAnnouncer
 from blockstore.control.health.eviction import ProbeVerdict
 from blockstore.control.health.links import Connectivity, LinkWatch
@@ -26,6 +27,7 @@ from blockstore.control.health.observation import MachineInfo
 from blockstore.control.health.repair_speed import RepairSpeed
 from blockstore.control.health.report_limits import limit_report
 from blockstore.control.health.safety import NodeReport, members_digest
+from blockstore.control.idleness import IdleState
 from blockstore.control.liveness import BroadcastThrottle, LeaseHolder, RepeatThrottle
 from blockstore.control.peer_clocks import PeerClocks
 from blockstore.control.relay.exchange import SUMMARY_SECONDS, HeartbeatRelay, is_relayed
@@ -37,6 +39,9 @@ from blockstore.control.state.views import Views
 from blockstore.control.supervisor import Supervisor
 from blockstore.ids import NodeId
 from blockstore.runtime.interfaces import Bus, Clock
+
+LATE_SECONDS = 2 * HEARTBEAT_SECONDS
+"""The silence of a node that ends the leader's idleness, well before that node's lease expires."""
 
 
 def _started_nodes(views: Views) -> frozenset[NodeId]:
@@ -54,6 +59,7 @@ class HeartbeatExchange:
         live: RelayedLiveSet,
         announcer: NodeAnnouncer,
         supervisor: Supervisor,
+        idle: IdleState,
         *,
         release: str,
         cluster: str,
@@ -72,6 +78,9 @@ class HeartbeatExchange:
         self.requested = RequestedVolumes()
         self._peer_clocks = PeerClocks(self._me)
         self._wire = BusWire()
+        self._idle = idle
+        self._news: object = None
+        self._contents: dict[NodeId, Heartbeat] = {}  # the last heartbeat of each peer, without its times
         self._audience = BroadcastThrottle()
         self._space_throttle = RepeatThrottle()
         self._own_report: NodeReport | None = None
@@ -125,6 +134,7 @@ class HeartbeatExchange:
     def invalidate_own_report(self) -> None:
         """Discard the cached local report, so that a disk failure is visible before the next heartbeat."""
         self._own_report = None
+        self._idle.wake()
 
     def links(self) -> Connectivity:
         """Return which nodes are up and which of them cannot reach each other."""
@@ -158,6 +168,25 @@ class HeartbeatExchange:
             return
         if not self._live.on_heartbeat(sender, beat.incarnation, now, self._clock.wall()):
             return
+        content = msgspec.structs.replace(beat, asked=0.0, wall=0.0)
+        if content != self._contents.get(sender):
+            self._contents[sender] = content
+            self._store_report(sender, beat)
+        self.requested.on_report(sender, beat.requested, now)
+        self.machines[sender] = MachineInfo(
+            beat.release, beat.wall - self._clock.wall() if beat.wall else None
+        )
+        self._peer_clocks.on_heartbeat(sender, beat.wall, now)
+        seconds = self._supervisor.grant(sender, now)
+        if seconds is not None:
+            granted = LeaseGranted(
+                beat.asked, seconds, self._replica.raft.term, self._replica.revision, self._cluster
+            )
+            self._bus.send(sender, self._wire.encode_bus(granted))
+        self.relay.on_sightings(beat.sightings, now)
+        self._send_summary(sender, is_complete=beat.wants_all_briefs)
+
+    def _store_report(self, sender: NodeId, beat: Heartbeat) -> None:
         previous = self.reports.get(sender)
         self.reports[sender] = NodeReport(
             beat.used_bytes,
@@ -189,19 +218,8 @@ class HeartbeatExchange:
             short=beat.short,
             space=beat.space or (previous.space if previous else None),
         )
-        self.requested.on_report(sender, beat.requested, now)
-        self.machines[sender] = MachineInfo(
-            beat.release, beat.wall - self._clock.wall() if beat.wall else None
-        )
-        self._peer_clocks.on_heartbeat(sender, beat.wall, now)
-        seconds = self._supervisor.grant(sender, now)
-        if seconds is not None:
-            granted = LeaseGranted(
-                beat.asked, seconds, self._replica.raft.term, self._replica.revision, self._cluster
-            )
-            self._bus.send(sender, self._wire.encode_bus(granted))
-        self.relay.on_sightings(beat.sightings, now)
-        self._send_summary(sender, is_complete=beat.wants_all_briefs)
+        if self.reports[sender] != previous:
+            self._idle.n_quiet_beats = 0
 
     def _is_current_run(self, sender: NodeId, incarnation: int) -> bool:
         record = self._replica.last_known_views.node(sender)
@@ -227,10 +245,16 @@ class HeartbeatExchange:
 
     # --- sending
 
-    def beat(self) -> None:
-        """Update the state of the links, send a heartbeat and the probes, and sample the repair speed."""
+    def beat(self) -> bool:
+        """Send a heartbeat and the probes. Unless the node is idle, update its report and return True."""
+        if not self._idle.should_check(self._find_situation()):
+            self._send_heartbeat()
+            self._send_probes()
+            self.repair_speed.update(0, self._clock.now())
+            return False
         self.link_watch.update(self.links(), self._clock.now(), self._clock.wall())
         if self._announcer.incarnation:
+            self._refresh_report()
             self._send_heartbeat()
         else:
             self.invalidate_own_report()
@@ -238,6 +262,31 @@ class HeartbeatExchange:
         repairs = (repair.bytes_per_second for facts in self.all_reports() for repair in facts.repairs)
         is_whole_cluster = self._replica.raft.is_leader or not self._is_relayed
         self.repair_speed.update(sum(repairs) if is_whole_cluster else 0, self._clock.now())
+        return True
+
+    def _find_situation(self) -> object:
+        """Return the cheap facts that a report depends on, or None while the cluster needs attention."""
+        replica, now = self._replica, self._clock.now()
+        if not (replica.leader and self._own_report) or self._own_report.silent:
+            return None
+        live = self._live.live(now)
+        if replica.leader == self._me and any(
+            self._live.silent_seconds(node, now) > LATE_SECONDS for node in live
+        ):
+            return None
+        return (
+            replica.leader,
+            replica.revision,
+            self._announcer.incarnation,
+            live,
+            self.holder.is_valid(now, replica.revision),
+        )
+
+    def _refresh_report(self) -> None:
+        before, facts = self._own_report, self.build_report()
+        if facts != before:
+            self._idle.n_quiet_beats = 0
+        self._own_report, self._news = facts, replace(facts, used_bytes=(), space=None)
 
     def _encode_probe(self, *, is_reply: bool) -> bytes:
         problems = problems_of([self._cached_report()])
@@ -282,8 +331,7 @@ class HeartbeatExchange:
 
     def _send_heartbeat(self) -> None:
         """Send a heartbeat, which also requests a lease from the leader. The leader grants its own."""
-        now, facts = self._clock.now(), self.build_report()
-        self._own_report = facts
+        now, facts = self._clock.now(), self._cached_report()
         self.holder.on_requested(now)
         level = self._replica.views.common_level()
         space_news = facts.space, facts.silent, self._replica.leader, self._replica.raft.term
@@ -327,7 +375,7 @@ class HeartbeatExchange:
             space=facts.space if self._space_throttle.should_send(space_news, now) else None,
         )
         message = self._wire.encode_bus(beat)
-        news = (self._replica.leader, self._announcer.incarnation, replace(facts, used_bytes=(), space=None))
+        news = (self._replica.leader, self._announcer.incarnation, self._news)
         if self._is_relayed:
             for node in self.relay.recipients(self._replica.leader, self._replica.raft.voters, now):
                 self._bus.send(node, message)

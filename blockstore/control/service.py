@@ -43,6 +43,7 @@ from blockstore.control.health.observation import ClusterObservation, MachineInf
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.health.slow_disks import eligible_owners, slow_disks
 from blockstore.control.heartbeats import HeartbeatExchange
+from blockstore.control.idleness import IdleState
 from blockstore.control.liveness import seconds_to_next_beat
 from blockstore.control.metrics import health_metrics, member_metrics
 from blockstore.control.relay.exchange import is_relayed
@@ -126,6 +127,7 @@ class ControlPlane:
         self._wire = BusWire()
         self._cluster = cluster
         self._foreign_cluster = ""  # the last foreign cluster whose messages arrived here
+        self.idle = IdleState()
         self._replica = Replica(
             me=me, disk=disk, clock=clock, rng=rng, network=network, send=self._send_raft,
             on_changed=self._on_changed, on_leadership=self._on_leadership,
@@ -140,7 +142,7 @@ class ControlPlane:
         self._generations = GenerationTracker(self._replica, network, clock, self._live, parts)
         self._announcer = NodeAnnouncer(self._replica, clock, self._generations, self.event, fingerprint)
         self.heartbeats = HeartbeatExchange(
-            self._replica, clock, bus, self._live, self._announcer, self._supervisor,
+            self._replica, clock, bus, self._live, self._announcer, self._supervisor, self.idle,
             release=release, cluster=cluster, build_report=build_report,
         )  # fmt: skip
         self.leaseless_seconds = 0.0
@@ -547,10 +549,10 @@ class ControlPlane:
                     self._nursery.start_soon(self._generations.check_latest, self._announcer.incarnation)
             self._live.on_running(self._clock.now())
             self._supervisor.observe_members()
-            self.heartbeats.beat()
-            self._check_own_fitness()
+            if self.heartbeats.beat() or self.leaseless_seconds:
+                self._check_own_fitness()
+                self._replica.start_saving_members()
             self._calls.wake()
-            self._replica.start_saving_members()
             due = self._clock.now() + seconds_to_next_beat(self._clock.wall())
             await self._clock.sleep_until(due)
             self._late_seconds += max(0.0, self._clock.now() - due)
@@ -586,6 +588,7 @@ class ControlPlane:
 
     def _on_changed(self) -> None:
         """Wake parked calls after a state change, and report certificates that are no longer admitted."""
+        self.idle.wake()
         if self._replica.leader:
             self._live.on_leader(self._clock.now())
         self._calls.wake()

@@ -25,6 +25,7 @@ from blockstore.control.earlier_leases import EarlierLeases
 from blockstore.control.health.eviction import EvictionPlanner, ProbeVerdict, eviction_transaction
 from blockstore.control.health.impairments import CAUSES, evicted_nodes
 from blockstore.control.health.summary import format_volume_names
+from blockstore.control.idleness import IdleState
 from blockstore.control.liveness import LeaseGranter, LiveSet, next_failover_at, seconds_to_next_beat
 from blockstore.control.replica import Replica
 from blockstore.control.state.default_policies import (
@@ -159,6 +160,8 @@ class Evictor:
 class ClusterReports(DiskReports, Protocol):
     """The information that the supervisor needs from heartbeat reports."""
 
+    idle: IdleState
+
     def missed_seconds(self, node: NodeId) -> float:
         """Return how long no node has heard from `node`.
 
@@ -243,6 +246,8 @@ class Supervisor:
 
     async def _pause_shortly(self) -> None:
         """Sleep for about half a heartbeat interval, or until a silent node's lease expires."""
+        if await self._reports.idle.wait():
+            return
         now, nodes = self._clock.now(), (record.node for record in self._replica.views.nodes())
         failover_at = next_failover_at(nodes, self._live, self.granter, now)
         left, half = seconds_to_next_beat(self._clock.wall()), config.HEARTBEAT_SECONDS / 2
@@ -339,7 +344,8 @@ class Supervisor:
                         f"{len(target.learners)}.",
                     )
                     continue
-            await self._pause()
+            if target is not None or not await self._reports.idle.wait():
+                await self._pause()
 
     def _candidates(self) -> list[VoterCandidate]:
         """Return every node with its liveness and log lag, as input for voter selection."""

@@ -509,6 +509,7 @@ class StorageNode:
             return
         for part in (self._server, self.host, self._forwarder, self.control, self._repairer, self._scrubber):
             if part.handle(call):
+                self.control.idle.n_quiet_beats = 0
                 return
         if isinstance(call.message, Ping):
             call.respond(Ok())
@@ -617,7 +618,8 @@ class StorageNode:
     async def _maintain_reserves(self) -> None:
         """Periodically refill disk reserves, and mark restored disks complete if no volume exists."""
         while True:
-            await self.backend.clock.sleep_until(self.backend.clock.now() + RESERVE_REFILL_SECONDS)
+            if not await self.control.idle.wait():
+                await self.backend.clock.sleep_until(self.backend.clock.now() + RESERVE_REFILL_SECONDS)
             for fragment_store in self.disks.values():
                 fragment_store.replenish_reserve()
                 if self.control.has_started:

@@ -58,8 +58,9 @@ class PeerRefresher:
             if self._control.is_relayed:
                 await self._wait_for_peer_change()
                 continue
-            with trio.move_on_after(PEER_REFRESH_SECONDS):
-                await self._control.changed(revision)
+            if not await self._control.idle.wait():
+                with trio.move_on_after(PEER_REFRESH_SECONDS):
+                    await self._control.changed(revision)
 
     async def _wait_for_peer_change(self) -> None:
         """Poll for a change of members or liveness. A refresh per commit is too costly in a large cluster."""
@@ -70,5 +71,6 @@ class PeerRefresher:
 
         before = peer_state()
         with trio.move_on_after(PEER_REFRESH_SECONDS_MAX):
-            while peer_state() == before:  # noqa: ASYNC110 - batches the changes
-                await trio.sleep(PEER_REFRESH_SECONDS)
+            while peer_state() == before:
+                if not await self._control.idle.wait():
+                    await trio.sleep(PEER_REFRESH_SECONDS)

@@ -57,8 +57,11 @@ ZMTP heartbeats are not used. libzmq aborts the process if it finds a PING among
 full queue after the connection broke (libzmq issue 4364), as happens after a partition.
 """
 
-KEEPALIVE_SECONDS, KEEPALIVE_PROBES = 1, 3
-"""TCP keepalive detects dead links at the receiving end, which has no unacknowledged data."""
+KEEPALIVE_IDLE_SECONDS, KEEPALIVE_SECONDS, KEEPALIVE_PROBES = 30, 1, 3
+"""TCP keepalive frees dead links that have no unacknowledged data.
+
+It is rare, because the number of links grows with the square of the nodes, and most of them are silent.
+"""
 
 UNREACHED_SECONDS_MIN, UNREACHED_SECONDS_MAX = 1.0, 5.0
 """The backoff range for replacing the socket of an unreachable peer. The interval doubles each time.
@@ -502,7 +505,7 @@ def _has_message(socket: zmq.Socket[bytes]) -> bool:
 def _enable_keepalive(socket: zmq.Socket[bytes]) -> None:
     socket.setsockopt(zmq.TCP_MAXRT, UNACKNOWLEDGED_MS_MAX)
     socket.setsockopt(zmq.TCP_KEEPALIVE, 1)
-    socket.setsockopt(zmq.TCP_KEEPALIVE_IDLE, KEEPALIVE_SECONDS)
+    socket.setsockopt(zmq.TCP_KEEPALIVE_IDLE, KEEPALIVE_IDLE_SECONDS)
     socket.setsockopt(zmq.TCP_KEEPALIVE_INTVL, KEEPALIVE_SECONDS)
     socket.setsockopt(zmq.TCP_KEEPALIVE_CNT, KEEPALIVE_PROBES)
 
