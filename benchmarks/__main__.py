@@ -29,6 +29,8 @@ SECTIONS = {
     "cluster": "builtin:measure_cluster",
     "ceph": "ceph:measure",
     "ceph_encrypted": "ceph:measure_encrypted",
+    "ceph_link": "ceph_conditions:measure_link",
+    "ceph_aged": "ceph_conditions:measure_aged",
     "coded": "coded_puts:measure",
     "failover": "failover:measure",
     "heartbeats": "heartbeats:measure",

@@ -7,18 +7,17 @@ directory (`TMPDIR`). Each result is printed to stderr when it is known, and the
 from __future__ import annotations
 
 import argparse
-import json
-import re
 import shutil
 import statistics
 import sys
 from collections.abc import Sequence
 from functools import partial
 
-from benchmarks import remote_rates
-from benchmarks.ceph_cluster import COMMAND_SECONDS_MAX, POOLS, PROGRAMS, CephCluster, start_ceph
+from benchmarks import ceph_conditions, remote_rates
+from benchmarks.ceph_clients import fill_pools, measure_image, measure_pool, warm_caches
+from benchmarks.ceph_cluster import POOLS, PROGRAMS, start_ceph
 from benchmarks.markdown import paragraph, section, table
-from benchmarks.remote_rates import DELETED_BYTES_MIN, IDLE_SECONDS_MAX, READ_BYTES, WRITE_BYTES
+from benchmarks.remote_rates import IDLE_SECONDS_MAX, READ_BYTES, WRITE_BYTES
 from blockstore.daemon.setup.setup import Security
 from blockstore.ids import GiB, KiB, MiB
 from blockstore_cli.bench.command import N_OBJECTS, BenchScenario, Rates
@@ -27,8 +26,6 @@ from blockstore_cli.signals import interrupt_on_termination
 from blockstore_cli.temporary import temporary_folder
 
 ROUNDS, SECONDS = 3, 2
-IMAGE_POOL = POOLS["replicated(3)"]
-"""RBD keeps an image's metadata in a replicated pool, even if its data is erasure-coded."""
 
 
 def list_workloads(only: Sequence[str] = (), security: Security = "plain") -> list[BenchScenario]:
@@ -58,15 +55,15 @@ def measure(
         start_ceph(folder / "ceph", osd_bytes, is_encrypted=security == "tls") as ceph,
     ):
         version = ceph.run("rados", "--version").split()[2]
-        _fill(ceph, workloads)
+        fill_pools(ceph, workloads)
         for number in range(rounds):
             print(f"Round {number + 1} of {rounds}", file=sys.stderr, flush=True)
             ceph.wait_until_clean()
-            _warm(ceph, workloads)
+            warm_caches(ceph, workloads)
             for workload in workloads:
                 if workload.is_write or workload is workloads[0]:  # Reads leave no background work.
                     run(partial(remote_rates.wait_for_background_work, ceph.pids))
-                measure_rate = _measure_image if workload.uses_device else _measure_pool
+                measure_rate = measure_image if workload.uses_device else measure_pool
                 theirs[workload].append(measure_rate(ceph, workload, seconds))
                 remote_rates.report("Ceph", workload, theirs[workload][-1])
             with ceph.suspended():
@@ -78,72 +75,6 @@ def measure(
 
 def measure_encrypted() -> str:
     return measure(security="tls")
-
-
-def _rados_bench(policy: str, seconds: int, mode: str, name: str, *options: object) -> tuple[object, ...]:
-    return ("rados", "-p", POOLS[policy], "bench", seconds, mode, "--run-name", name, *options)
-
-
-def _fio(policy: str, pattern: str, block_bytes: int, depth: int, *options: str) -> tuple[object, ...]:
-    return (
-        "fio", "--name=bench", "--ioengine=rbd", "--clientname=admin", f"--pool={IMAGE_POOL}",
-        f"--rbdname={POOLS[policy]}", f"--rw={pattern}", f"--bs={block_bytes}", f"--iodepth={depth}",
-        "--thread", "--output-format=json", *options,
-    )  # fmt: skip
-
-
-def _fill(ceph: CephCluster, workloads: Sequence[BenchScenario]) -> None:
-    """Write the objects that gets read, and all of each image."""
-    policies, n_bytes = remote_rates.list_device_policies(workloads), READ_BYTES + WRITE_BYTES
-    for policy in policies:
-        image = f"{IMAGE_POOL}/{POOLS[policy]}"
-        ceph.run("rbd", "create", "--size", f"{n_bytes // MiB}M", "--data-pool", POOLS[policy], image)
-    commands = [_fio(policy, "write", 4 * MiB, 8, f"--size={n_bytes}") for policy in policies]
-    for policy, size in remote_rates.list_object_sets(workloads):
-        options = ("-b", size, "--max-objects", N_OBJECTS[size], "--no-cleanup")
-        commands.append(_rados_bench(policy, COMMAND_SECONDS_MAX, "write", f"read-{size}", *options))
-    ceph.run_concurrently(commands)
-
-
-def _warm(ceph: CephCluster, workloads: Sequence[BenchScenario]) -> None:
-    """Read once what the workloads read, which loads it into the OSDs' caches."""
-    commands = [
-        _fio(policy, "read", MiB, 16, f"--size={READ_BYTES}")
-        for policy in remote_rates.list_device_policies(workloads)
-    ]
-    commands += [
-        _rados_bench(policy, COMMAND_SECONDS_MAX, "seq", f"read-{size}")
-        for policy, size in remote_rates.list_object_sets(workloads)
-    ]
-    ceph.run_concurrently(commands)
-
-
-def _measure_pool(ceph: CephCluster, workload: BenchScenario, seconds: int) -> float:
-    """Return the operations per second that `rados bench` reaches."""
-    if workload.is_write:
-        kept = () if workload.size >= DELETED_BYTES_MIN else ("--no-cleanup",)
-        options = ("write", "new", "-b", workload.size, *kept)
-    else:
-        options = ("rand", f"read-{workload.size}", "--no-verify")
-    output = ceph.run(*_rados_bench(workload.policy, seconds, *options, "-t", workload.n_in_flight))
-    totals = dict(re.findall(r"^Total (time run|writes made|reads made): +([\d.]+)", output, re.MULTILINE))
-    return int(totals["writes made" if workload.is_write else "reads made"]) / float(totals["time run"])
-
-
-def _measure_image(ceph: CephCluster, workload: BenchScenario, seconds: int) -> float:
-    """Return the operations per second that fio's rbd engine reaches."""
-    direction = "write" if workload.is_write else "read"
-    pattern = "write" if workload.is_write and workload.size >= MiB else f"rand{direction}"
-    offset, n_bytes = (READ_BYTES, WRITE_BYTES) if workload.is_write else (0, READ_BYTES)
-    options = (
-        f"--offset={offset}",
-        f"--size={n_bytes}",
-        f"--runtime={seconds}",
-        "--time_based",
-        "--norandommap",
-    )
-    output = ceph.run(*_fio(workload.policy, pattern, workload.size, workload.n_in_flight, *options))
-    return json.loads(output[output.index("{") :])["jobs"][0][direction]["iops"]
 
 
 def format_section(theirs: Rates, ours: Rates, version: str, seconds: int) -> str:
@@ -208,7 +139,11 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=ROUNDS, help="number of rounds (default: %(default)s)")
     parser.add_argument("--seconds", type=int, default=SECONDS, help="length of a run (default: %(default)s)")
     parser.add_argument("--encrypted", action="store_true", help="use TLS, and Ceph's secure mode")
+    parser.add_argument("--condition", choices=ceph_conditions.CONDITIONS,
+                        help="instead, compare behind a limited link or on aged disks (root)")  # fmt: skip
     args = parser.parse_args()
+    if args.condition and (args.only or args.encrypted or (args.rounds, args.seconds) != (ROUNDS, SECONDS)):
+        parser.error("--condition takes no other option")
     security: Security = "tls" if args.encrypted else "plain"
     if args.rounds < 1 or not 1 <= args.seconds <= 60:
         parser.error("--rounds must be at least 1, and --seconds from 1 to 60")
@@ -220,7 +155,10 @@ def main() -> None:
         parser.error(f"install these programs first: {', '.join(missing)}")
     try:
         with interrupt_on_termination():
-            print(measure(args.only, args.rounds, args.seconds, security))
+            if args.condition:
+                print(ceph_conditions.measure(args.condition))
+            else:
+                print(measure(args.only, args.rounds, args.seconds, security))
     except KeyboardInterrupt:
         parser.exit(130, "Interrupted.\n")
 

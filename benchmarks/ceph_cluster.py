@@ -31,8 +31,8 @@ CONFIGURATION = """\
 [global]
 fsid = {fsid}
 mon_host = {monitor}
-public_addr = 127.0.0.1
-cluster_addr = 127.0.0.1
+public_addr = {host}
+cluster_addr = {host}
 auth_cluster_required = {authentication}
 auth_service_required = {authentication}
 auth_client_required = {authentication}
@@ -113,12 +113,13 @@ class CephCluster:
         finally:
             self._signal(signal.SIGCONT)
 
-    def start(self, osd_bytes: int, *, is_encrypted: bool) -> None:
+    def start(self, osd_bytes: int, host: str, devices: Sequence[str], *, is_encrypted: bool) -> None:
         """Create the cluster and its pools, and wait until they are ready."""
-        fsid, monitor = uuid.uuid4(), f"[v2:127.0.0.1:{find_free_ports(1)}]"
+        fsid, monitor = uuid.uuid4(), f"[v2:{host}:{find_free_ports(1)}]"
         self._configuration.write_text(
             CONFIGURATION.format(
                 fsid=fsid,
+                host=host,
                 monitor=monitor,
                 directory=self._directory,
                 osd_bytes=osd_bytes,
@@ -130,6 +131,8 @@ class CephCluster:
         osds = {number: uuid.uuid4() for number in range(N_OSDS)}
         for name in ("mon", "mgr", *(f"osd.{number}" for number in osds)):
             (self._directory / name).mkdir()
+        for number, device in enumerate(devices):
+            (self._directory / f"osd.{number}/block").symlink_to(device)
         self.run("monmaptool", "--create", "--addv", "a", monitor, "--fsid", fsid, "monmap")
         self.run("ceph-mon", "--mkfs", "-i", "a", "--monmap", "monmap")
         self._spawn("mon", "a")
@@ -222,12 +225,19 @@ class CephCluster:
 
 
 @contextmanager
-def start_ceph(directory: Path, osd_bytes: int, *, is_encrypted: bool) -> Generator[CephCluster]:
+def start_ceph(
+    directory: Path,
+    osd_bytes: int,
+    *,
+    is_encrypted: bool,
+    host: str = "127.0.0.1",
+    devices: Sequence[str] = (),
+) -> Generator[CephCluster]:
     """Yield a running cluster in the new directory, and kill its daemons on exit."""
     directory.mkdir()
     cluster = CephCluster(directory.resolve())
     try:
-        cluster.start(osd_bytes, is_encrypted=is_encrypted)
+        cluster.start(osd_bytes, host, devices, is_encrypted=is_encrypted)
         yield cluster
     finally:
         cluster.kill()

@@ -68,10 +68,12 @@ def measure_round(
         temporary_folder("blockstore-", parent) as folder,
         start_cluster(folder / "cluster", N_NODES, security) as cluster,
     ):
-        return run(partial(_measure, cluster, workloads, seconds))
+        return run(partial(measure_workloads, cluster, workloads, seconds))
 
 
-async def _measure(cluster: LocalCluster, workloads: Sequence[BenchScenario], seconds: float) -> list[float]:
+async def measure_workloads(
+    cluster: LocalCluster, workloads: Sequence[BenchScenario], seconds: float
+) -> list[float]:
     rates = []
     async with prepare_workloads(cluster, workloads) as measure_rate:
         for workload in workloads:

@@ -13,12 +13,15 @@ from typing import Self
 from blockstore.daemon.local_cluster import LocalCluster, LocalNode
 from blockstore.errors import Unavailable
 from blockstore.ids import NodeId
-from chaos.disks import LoopDisk
+from chaos.disks import DISK_BYTES, LoopDisk
 from chaos.network import PORT, NamespaceNetwork, address
 
 
 class ChaosCluster:
     """A context manager that starts the daemons on entry and stops them and their hosts on exit."""
+
+    disk_bytes = DISK_BYTES
+    n_spare_hosts = 0
 
     def __init__(
         self, directory: Path, n_nodes: int, *, plain: bool, with_hosts: bool, separate_disks: bool = False
@@ -56,17 +59,17 @@ class ChaosCluster:
     def _make_hosts(self, stack: ExitStack) -> LocalCluster:
         directory = self._directory.resolve()
         directory.mkdir(parents=True)
-        self.lab = stack.enter_context(NamespaceNetwork(self._n_nodes))
+        self.lab = stack.enter_context(NamespaceNetwork(self._n_nodes + self.n_spare_hosts))
         cluster = LocalCluster(directory, "tls", [])
         disks: list[LoopDisk] = []
-        for host in self.lab.hosts:
+        for host in self.lab.hosts[: self._n_nodes]:
             name = f"disk-{host}" if self.has_separate_disks else f"node-{host}"
             disk = LoopDisk(directory / f"{name}.image", directory / name)
-            disk.make()
+            disk.make(self.disk_bytes)
             stack.callback(disk.unmount)
             disks.append(disk)
         stack.enter_context(cluster)  # stops before the disks are unmounted
-        for host, disk in zip(self.lab.hosts, disks, strict=True):
+        for host, disk in enumerate(disks, 1):
             node = self._make_node(cluster, host, disk)
             self.disks[node.node] = disk
             node.spawn()

@@ -16,6 +16,7 @@ required tools.
 
 from __future__ import annotations
 
+import ctypes
 import json
 import os
 import shutil
@@ -130,6 +131,16 @@ class NamespaceNetwork:
     def wrapper(self, host: int) -> tuple[str, ...]:
         """Return the command prefix that runs a command on the host."""
         return ("nsenter", f"--net=/run/netns/{_namespace(host)}", "--")
+
+    @contextmanager
+    def entered(self, host: int) -> Generator[None]:
+        """Move this thread to the host during the block. Its new sockets and children belong there."""
+        with open("/proc/thread-self/ns/net") as own, open(f"/run/netns/{_namespace(host)}") as other:
+            _set_namespace(other.fileno())
+            try:
+                yield
+            finally:
+                _set_namespace(own.fileno())
 
     def cut(self, links: Sequence[tuple[int, int]]) -> None:
         """Drop all packets on the given (sender, receiver) links."""
@@ -276,3 +287,8 @@ def _run(*command: str, text: str = "") -> None:
     result = subprocess.run(command, input=text, capture_output=True, text=True, check=False)
     if result.returncode:
         raise OSError(f"{' '.join(command)} failed: {result.stderr.strip() or result.stdout.strip()}")
+
+
+def _set_namespace(fd: int) -> None:
+    if ctypes.CDLL(None, use_errno=True).setns(fd, 0):
+        raise OSError(ctypes.get_errno(), "cannot enter the network namespace")
