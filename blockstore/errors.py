@@ -701,6 +701,10 @@ class FragmentFull(BlockStoreError):
         return "The fragment is full."
 
 
+class ForwardingFailed(Busy):
+    """The members could not exchange an append. The writer automatically sends it to each of them."""
+
+
 class TransactionConflict(BlockStoreError):
     """A control plane transaction conflicted with a concurrent change. Nothing was changed.
 

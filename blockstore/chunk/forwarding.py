@@ -102,6 +102,8 @@ class ForwardedChunk:
         )
         """The acknowledgments of each stage, in which every append has the length 1."""
         self._appends = deque[_Append]()
+        self.has_lost_responses = False
+        """Set when a write is interrupted. The stages of its appends are unknown from then on."""
 
     def post(
         self, offset: int, parts: Sequence[memoryview], in_flight_bytes: int, now: float
@@ -157,9 +159,10 @@ class ForwardedChunk:
 
     @property
     def is_in_transit(self) -> bool:
-        """Whether the members still wait for slices of the chunk's oldest unacknowledged append."""
+        """Whether the members are known to wait for slices of the chunk's oldest unacknowledged append."""
         self._drop_finished()
-        return bool(self._appends) and self._appends[0].offset == self._core.acknowledged
+        is_oldest = bool(self._appends) and self._appends[0].offset == self._core.acknowledged
+        return is_oldest and not self.has_lost_responses
 
     def share_progress(self) -> None:
         """Count the progress of slices for the appends that wait for them."""

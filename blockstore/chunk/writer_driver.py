@@ -33,8 +33,10 @@ from blockstore.config import KEEPALIVE_SECONDS, MEMBER_LATE_SECONDS, SHARD_ALIG
 from blockstore.errors import (
     BlockStoreError,
     Busy,
+    Corrupt,
     DeadlineExceeded,
     DiskFailed,
+    ForwardingFailed,
     FragmentFull,
     FragmentSealed,
     OffsetMismatch,
@@ -371,7 +373,7 @@ class DataWriter:
             chunk.core.on_failure(shard_index)
             if chunk.forwarded is not None:
                 chunk.forwarded.abandon()
-                if isinstance(error, Busy):
+                if isinstance(error, (ForwardingFailed, Corrupt)):  # Any member may have damaged a slice.
                     chunk.forwarded.policy.pause(self._caller.now())
             self._close(chunk)
             if isinstance(error, StaleEpoch):  # the owner changed, so close all chunks that it granted
@@ -424,7 +426,7 @@ class DataWriter:
                     pending.append(piece)
                     posted_end = piece.value_end
                 if core.broken or not pending:
-                    if pending and chunk.forwarded is not None and isinstance(chunk.error, Busy):
+                    if pending and isinstance(chunk.error, ForwardingFailed):
                         await self._collect_failures(chunk, flight)
                     return position
                 await self._wait(chunk, flight, pending[0], deadline, view, position)
@@ -442,6 +444,8 @@ class DataWriter:
                 # The write was interrupted and the members' responses are discarded, so the chunk cannot
                 # continue.
                 self._close(chunk)
+                if chunk.forwarded is not None:
+                    chunk.forwarded.has_lost_responses = True
                 if not chunk.n_users:
                     core.abandon_appends()
                     if chunk.forwarded is not None:
@@ -531,13 +535,8 @@ class DataWriter:
                 extents = [Extent(core.chunk, offset, length, unit, crc32c(parts[0]))]
         posted = _Piece(extents, length, start + length, offset + unit, now, parity)
         # There must be no await between `reserve` and queuing the last member's append.
-        staging: Collection[DiskId] = ()
-        if (forwarded := chunk.forwarded) is not None and forwarded.policy.should_forward(length, now):
-            staging, by_member = forwarded.disks, dict(zip(core.members, addresses, strict=True))
-            for call in forwarded.post(offset, parts, self.window.in_flight_bytes, now):
-                flight.start(
-                    (call, *call.member), by_member[call.member], call.message, call.payload, call.attempt
-                )
+        forwarded = chunk.forwarded
+        staging = forwarded.disks if forwarded and forwarded.policy.should_forward(length, now) else ()
         for (shard_index, disk), address in zip(core.members, addresses, strict=True):
             crc, spec = crcs[shard_index], core.spec(shard_index, offset)
             message = AppendFragment(disk, core.chunk, core.epoch, offset, crc, spec, core.token)
@@ -546,6 +545,12 @@ class DataWriter:
                 flight.start((posted, shard_index, disk), address, AppendStaged(message, length), (), attempt)
             else:
                 flight.start((posted, shard_index, disk), address, message, payloads[shard_index], attempt)
+        if forwarded and staging:  # The requests come first, so that a member can fail them at any time.
+            by_member = dict(zip(core.members, addresses, strict=True))
+            for call in forwarded.post(offset, parts, self.window.in_flight_bytes, now):
+                flight.start(
+                    (call, *call.member), by_member[call.member], call.message, call.payload, call.attempt
+                )
         chunk.in_flight_bytes += length
         self.window.in_flight_bytes += length
         return posted
@@ -586,7 +591,9 @@ class DataWriter:
             late = self._lateness.find_stalled(chunk.core, now)
         elif not (late := forwarded.find_undelivered(now)):
             for shard_index, disk in forwarded.find_unexchanged(now):
-                self._member_failed(chunk, shard_index, disk, Busy(f"disk {disk} is too slow to forward"))
+                self._member_failed(
+                    chunk, shard_index, disk, ForwardingFailed(f"disk {disk} is too slow to forward")
+                )
         for shard_index, disk in late:
             error = DeadlineExceeded(
                 f"Disk {disk} did not acknowledge a write within {now - oldest.posted:.1f} s."

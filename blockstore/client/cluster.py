@@ -251,8 +251,8 @@ class ClusterSession:
         if previous is None or (view.cluster_id, view.nodes) != (previous.cluster_id, previous.nodes):
             self._addresses = {node.node: address_in(view, node) for node in view.nodes}
             self.nodes.update(view)
-            self.forwarding.is_enabled = self._may_forward and view.level >= LEVEL_WITH_FORWARDING
             self._outdated.clear()
+        self.forwarding.is_enabled = self._may_forward and view.level >= LEVEL_WITH_FORWARDING
         self._view = view
 
     def _is_same_cluster(self, view: View) -> bool:

@@ -2,7 +2,7 @@
 
 An assembled append passes through the fragment server like a direct one, with the identity and the checksum
 that the client sent to this node. Forwarding thus has no part in authority, fences or durability. Its own
-failures are `Busy`, after which the client sends directly.
+failures are `ForwardingFailed`, after which the client sends directly.
 
 A slice from another node is answered immediately, and a node that is short of memory refuses instead of
 waiting. Nodes therefore never wait for each other in a cycle.
@@ -21,7 +21,7 @@ from blockstore import config
 from blockstore.chunk.lateness import ALL_SILENT_SECONDS
 from blockstore.chunk.node_table import NodeTable
 from blockstore.codec.messages import AppendFragment, AppendStaged, Ok, StageSlice
-from blockstore.errors import BlockStoreError, Busy, InvalidRequest
+from blockstore.errors import BlockStoreError, ForwardingFailed, InvalidRequest
 from blockstore.ids import ChunkId, DiskId
 from blockstore.metrics import Metric, counter, gauge
 from blockstore.node.server import WRITER_ROLES, FragmentServer
@@ -102,7 +102,7 @@ class SliceForwarder:
             is_silent = self._clock.now() - attempt.heard_at > config.STALL_CHECK_SECONDS
             if is_silent and not self._nodes.is_live(disk):
                 attempt.abandon()
-                raise Busy(f"cannot forward to disk {disk}: its node is down")
+                raise ForwardingFailed(f"cannot forward to disk {disk}: its node is down")
         return max(
             (attempt.moved_at for attempt in attempts.values() if attempt.has_moved), default=-math.inf
         )
@@ -116,7 +116,7 @@ class SliceForwarder:
                 for key, fragment in list(self._fragments.items()):
                     if self._clock.now() - fragment.active_at > STAGING_SECONDS:
                         del self._fragments[key]
-                        fragment.fail(Busy("the slices of a forwarded append did not arrive"))
+                        fragment.fail(ForwardingFailed("the slices of a forwarded append did not arrive"))
                         self._hold(fragment, -fragment.held_bytes)  # A hung disk never returns its payloads.
             self._has_fragments = trio.Event()
 
@@ -160,7 +160,11 @@ class SliceForwarder:
     def _defer(self, call: IncomingCall, append: AppendFragment) -> bool:
         """Take over a direct append if it must follow appends that wait for their slices."""
         fragment = self._fragments.get((append.disk, append.chunk))
-        if fragment is None or not fragment.waiting or isinstance(call, _AssembledCall):
+        if (
+            fragment is None
+            or not (fragment.waiting or fragment.has_failed)
+            or isinstance(call, _AssembledCall)
+        ):
             return False
         try:
             self._enqueue(call, append, len(call.payload))
@@ -173,7 +177,7 @@ class SliceForwarder:
     def _enqueue(self, call: IncomingCall, append: AppendFragment, length: int) -> None:
         fragment = self._open_fragment(append)
         if fragment.is_requested(append.offset):
-            raise Busy("a forwarded append arrived out of order")
+            raise ForwardingFailed("a forwarded append arrived out of order")
         self._open_payload(fragment, append.offset, length)
         fragment.waiting.append(WaitingAppend(call, append))
         self._start_ready(fragment)
@@ -198,8 +202,8 @@ class SliceForwarder:
             ):
                 self._n_failures += 1
                 reason = "this node has no memory for more forwarded appends"
-                fragment.fail(Busy(reason))
-                raise Busy(reason)
+                fragment.fail(ForwardingFailed(reason))
+                raise ForwardingFailed(reason)
             self._hold(fragment, length)
             buffer = self._pool.take(length)
             existing = fragment.payloads[offset] = PartialPayload(
@@ -226,7 +230,7 @@ class SliceForwarder:
         addresses = [address for disk in message.targets if (address := self._nodes.address_of_disk(disk))]
         if len(addresses) < len(message.targets):
             self._n_failures += 1
-            raise Busy(f"cannot forward to disks {message.targets}: the node of one is unknown")
+            raise ForwardingFailed(f"cannot forward to disks {message.targets}: the node of one is unknown")
         now, has_failed = self._clock.now(), False
         attempts = self._forwards[message] = {
             disk: Attempt(now, math.inf, ALL_SILENT_SECONDS, config.STALL_SECONDS_MAX)
@@ -241,7 +245,10 @@ class SliceForwarder:
             elif not has_failed:
                 has_failed = True
                 self._n_failures += 1
-                call.fail(Busy(f"cannot forward to disk {disk}: {outcome}"))
+                error = ForwardingFailed(f"cannot forward to disk {disk}: {outcome}")
+                call.fail(error)
+                if fragment := self._fragments.get((message.disk, message.chunk)):
+                    fragment.fail(error)  # The chunk ends, and other clients may need the memory.
             if not attempts:
                 self._forwards.pop(message, None)
                 if not has_failed:  # Otherwise a socket may still read the buffer, so it is not reused.

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from blockstore.codec.messages import AppendFragment
-from blockstore.errors import BlockStoreError, Busy, InvalidRequest
+from blockstore.errors import BlockStoreError, ForwardingFailed, InvalidRequest
 from blockstore.runtime.interfaces import IncomingCall, Payload
 
 SLICES_PER_APPEND_MAX: Final = 64
@@ -63,9 +63,9 @@ class StagedFragment:
 
     def check_room(self) -> None:
         if self.has_failed:
-            raise Busy("an earlier forwarded append to this chunk has failed")
+            raise ForwardingFailed("an earlier forwarded append to this chunk has failed")
         if max(len(self.payloads), len(self.waiting)) >= STAGED_APPENDS_MAX:
-            raise Busy("too many appends to this chunk wait for their slices")
+            raise ForwardingFailed("too many appends to this chunk wait for their slices")
 
     def is_requested(self, offset: int) -> bool:
         """Return True if the append at this offset, or a later one, has been requested."""

@@ -6,6 +6,7 @@ import ctypes
 import errno
 import os
 import stat
+import time
 from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -73,6 +74,7 @@ class SyncCache:
 
     def try_sync(self, paths: Sequence[Path]) -> bool:
         """Act like `try_sync_paths`."""
+        began_ns = time.time_ns()
         try:
             stamps = [
                 (info.st_dev, info.st_ino, info.st_size, info.st_ctime_ns) for info in map(os.stat, paths)
@@ -83,7 +85,7 @@ class SyncCache:
         if not try_sync_paths(path for path, stamp in zip(paths, stamps, strict=True) if stamp not in known):
             return False
         # An entry can change without a new stamp until the clock ticks. A newer entry proves that it has.
-        newest_ns = max(stamp[-1] for stamp in stamps)
+        newest_ns = max((stamp[-1] for stamp in stamps if stamp[-1] <= began_ns), default=0)
         self.durable.update(stamp for stamp in stamps if stamp[-1] < newest_ns or stamp in known)
         return True
 

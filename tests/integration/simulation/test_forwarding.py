@@ -57,6 +57,11 @@ def test_client_sends_directly(monkeypatch, cause):
     async def script(slow):
         slow.limit()
         assert await count_copies(slow, DATA[:MiB]) > 3
+        monkeypatch.undo()
+        if cause == "older node":
+            cluster = slow.bucket._session.cluster
+            await cluster.fetch_view("", cluster.caller.now() + 5)
+            assert await count_copies(slow, DATA[:MiB]) < LARGE_COST_MAX
 
     run(script)
 
@@ -112,6 +117,51 @@ def test_writers_beyond_the_memory_limit_send_directly_for_a_while(monkeypatch):
         await trio.sleep(3)
         assert sum_metric(slow, "staged_bytes") == 0
         assert await count_copies(slow, DATA[:MiB]) < LARGE_COST_MAX
+
+    run(script)
+
+
+def test_put_whose_slices_expire_is_sent_directly(monkeypatch):
+    monkeypatch.setattr("blockstore.node.forwarding.STAGING_SECONDS", 0.3)
+
+    async def script(slow):
+        slow.limit(client_mbit=10)
+        assert 3 < await count_copies(slow, DATA[: 2 * MiB]) < 4.1
+        assert not slow.bucket._session._writer._avoid_until
+
+    run(script)
+
+
+def test_busy_disk_does_not_end_forwarding(monkeypatch):
+    def refuse_once(chunk, epoch, offset, data, crc, create, on_done, *_):
+        monkeypatch.undo()
+        on_done(Busy("the disk is reclaiming space"))
+
+    async def script(slow):
+        slow.limit()
+        await slow.bucket.put("a", DATA[:MiB])
+        [store] = slow.cluster.running[0].disks.values()
+        monkeypatch.setattr(store, "append", refuse_once)
+        assert 2 < await count_copies(slow, DATA[:MiB]) < 2 * LARGE_COST_MAX
+
+    run(script)
+
+
+def test_cancelled_put_does_not_fail_the_one_behind_it():
+    async def script(slow):
+        async def cancel():
+            with trio.move_on_after(0.5):
+                await slow.bucket.put("a", DATA)
+
+        async def follow():
+            await trio.sleep(0.2)
+            await slow.bucket.put("b", DATA[: 200 * KiB])
+
+        slow.limit(client_mbit=10)
+        slow.world.links.sent_bytes.clear()
+        await slow.measure(cancel, follow)
+        assert slow.world.links.sent_bytes[CLIENT] < len(DATA) + 4 * 200 * KiB
+        await slow.check_value("b", DATA[: 200 * KiB])
 
     run(script)
 
