@@ -433,7 +433,10 @@ class MemoryChannel:
             return ConnectionLost(f"{address}: the connection was closed locally")
         if len(self._pending) >= network.calls_max:
             return Busy(f"{len(self._pending)} requests to {address} are in flight")
-        if self._bytes + size > _BYTES_MAX:
+        # In one process, this channel leads to all disks. The writers' windows bound their appends.
+        if self._bytes + size > _BYTES_MAX and not (
+            self._is_bulk and isinstance(network.transport, LosslessTransport)
+        ):
             return Busy(f"{self._bytes} bytes are in flight to {address}")
         if size > FRAME_PAYLOAD_BYTES_MAX:
             return InvalidRequest(

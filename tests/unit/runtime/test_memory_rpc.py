@@ -5,10 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+import trio
+import trio.testing
 
 from blockstore.codec.messages import Ok, Ping
 from blockstore.errors import AddressInUse
-from blockstore.runtime.interfaces import Address, IncomingCall, Peer, RpcResponse
+from blockstore.runtime.interfaces import Address, IncomingCall, Peer, RpcResponse, bulk_address
 from blockstore.runtime.loop.real_clock import RealClock
 from blockstore.runtime.loop.step import current_step
 from blockstore.runtime.net.memory_rpc import MemoryNetwork, RoutedNetwork
@@ -109,3 +111,18 @@ async def test_call_posted_in_step_is_answered_at_its_end() -> None:
         assert not answers  # never from inside `post`
         step.end()
         assert [type(answer) for answer in answers] == [RpcResponse]
+
+
+async def test_appends_to_many_disks_of_one_process_are_not_refused() -> None:
+    clock, data = RealClock(), bytes(4 << 20)
+    async with MemoryNetwork(clock) as network, trio.open_nursery() as nursery:
+        held: list[IncomingCall] = []
+        network.attach(HERE, held.append, PEER)
+        for _ in range(48):  # Three copies of two full windows.
+            nursery.start_soon(
+                network.channel(bulk_address(HERE)).call, Ping(), [data], clock.now() + LIMIT_SECONDS
+            )
+        await trio.testing.wait_all_tasks_blocked()
+        assert len(held) == 48
+        for call in held:
+            call.respond(Ok())
