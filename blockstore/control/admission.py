@@ -65,7 +65,8 @@ def _admit_node(views: Views, fingerprint: str, name: str) -> Peer:
     if record is None:
         raise PermissionDenied(
             f"The certificate of node {name!r} (fingerprint {fingerprint[:16]}…) is not registered in this "
-            "cluster. If the node's key was rotated, this is an outdated copy of its directory: start the "
+            "cluster. If the node joined while this peer was down, wait until the peer has caught up. "
+            "If the node's key was rotated, this is an outdated copy of its directory: start the "
             "node from the current one. Otherwise, add the node with `blockstore cluster join`."
         )
     if name.isdecimal() and int(name) != record.node:

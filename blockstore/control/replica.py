@@ -400,6 +400,8 @@ class Replica:
     async def commit_here(self, transaction: Transaction, deadline: float) -> int:
         """Propose the transaction as the leader. Raise NotLeader if this node is not the leader."""
         check_transaction(transaction)
+        if self.raft.is_leader and (revision := self.state.find_request(transaction.request)) is not None:
+            return revision  # On a slow disk, another commit would outlast this attempt too.
         self._n_proposing += 1
         try:
             index = await self.raft.propose(encode_command(transaction), deadline)

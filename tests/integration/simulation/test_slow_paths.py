@@ -8,6 +8,7 @@ import trio
 
 from blockstore.client.session import VolumeSession
 from blockstore.config import OPERATION_SECONDS
+from blockstore.daemon.setup.node_directory import CONTROL
 from blockstore.errors import NotFound, Unavailable
 from blockstore.ids import MiB
 from tests.support.simulation.slow_paths import CLIENT, LARGE_COST_MAX, run, run_seed
@@ -151,5 +152,22 @@ def test_first_append_is_in_transit_while_the_owner_lists_the_disks(monkeypatch)
         slow.limit(client_mbit=10)
         await slow.bucket.put("a", DATA[: 4 * MiB])
         assert slow.world.links.sent_bytes[CLIENT] < LARGE_COST_MAX * 4 * MiB
+
+    run(script)
+
+
+def test_cluster_restarts_although_a_commit_outlasts_an_attempt():
+    async def script(slow):
+        for node in slow.cluster.nodes:
+            slow.cluster.kill(node, power=False)
+            node.machine.disk(CONTROL).more_seconds = 1.7
+        await trio.sleep(0.5)
+        for node in slow.cluster.nodes:
+            slow.cluster.start(node)
+        await slow.bucket.put("a", b"1", timeout=60.0)
+        term = (await slow.store.status()).term
+        await (await slow.store.create_bucket("y")).put("a", b"1")
+        assert all(node.control.has_started for node in slow.cluster.running)
+        assert (await slow.store.status()).term == term
 
     run(script)
