@@ -48,7 +48,7 @@ class ForwardingPolicy:
 
     def open_chunk(self, core: ChunkWriter) -> ForwardedChunk | None:
         """Return the state for forwarding, or None if it would not relieve the link of this machine."""
-        if not self.is_enabled or core.placement.k > 1:
+        if core.placement.k > 1:
             return None
         remote = [disk for _, disk in core.members if self._nodes.distance(disk) > 1]
         n_nodes = len(set(map(self._nodes.address_of_disk, remote)))
