@@ -14,6 +14,7 @@ from functools import partial
 from blockstore.config import CHUNK_BYTES_MAX
 from blockstore.errors import BlockStoreError, NoSpace
 from blockstore.ids import KiB
+from blockstore.node.disk.allocation import LARGE_APPEND_BYTES, LARGE_STEP_BYTES
 from blockstore.node.disk.fragment import Fragment
 from blockstore.node.disk.inventory import FragmentInventory
 from blockstore.node.disk.slots_driver import SlotFiles
@@ -24,6 +25,8 @@ OnRejected = Callable[[BlockStoreError], None]
 
 WORTH_TRIMMING_BYTES = 256 * KiB
 """Files found at startup are trimmed only if that releases more than this."""
+UNUSED_SHARE = 8
+"""Open fragments grow in small steps while their large ones exceed 1/UNUSED_SHARE of the free space."""
 
 
 class SpaceAllocator:
@@ -35,6 +38,7 @@ class SpaceAllocator:
         self.workspace = DiskWorkspace(slots, held)
         self._growing: dict[Fragment, deque[tuple[OnRetry, OnRejected]]] = {}
         """The fragments that are growing, with the appends that wait for each."""
+        self._ahead = set[Fragment]()  # those that have grown by a large step and may still be open
         self._to_shrink: deque[Fragment] = deque()
 
     def must_wait(self, fragment: Fragment, offset: int, n: int) -> bool:
@@ -60,12 +64,27 @@ class SpaceAllocator:
             fragment not in self._growing
             and fragment.next_allocation(n, is_appended=True) != fragment.allocation
             and not self.workspace.is_short
+            and not self._is_overcommitted(n)
         ):
             self._grow(fragment, n, [])
 
+    def _is_overcommitted(self, n_appended: int) -> bool:
+        """Return True if the large steps of many concurrent writers could fill the disk."""
+        if n_appended < LARGE_APPEND_BYTES:
+            return False
+        by_chunk = self._inventory.by_chunk
+        self._ahead = {
+            other for other in self._ahead if not other.sealed and by_chunk.get(other.chunk) is other
+        }
+        return (len(self._ahead) - 1) * LARGE_STEP_BYTES * UNUSED_SHARE > self._slots.free_bytes()
+
     def _grow(self, fragment: Fragment, n: int, waiting: list[tuple[OnRetry, OnRejected]]) -> None:
         """Start allocating more file space for a fragment while its appends wait."""
-        is_tight = bool(waiting) and (self.workspace.is_short or self._slots.is_almost_full(n))
+        is_tight = bool(waiting) and (
+            self.workspace.is_short or self._slots.is_almost_full(n) or self._is_overcommitted(n)
+        )
+        if n >= LARGE_APPEND_BYTES and not is_tight:
+            self._ahead.add(fragment)
         larger = fragment.next_allocation(n, is_appended=not waiting, is_tight=is_tight)
         ranges = larger.ranges_beyond(fragment.allocation)
         n_bytes = sum(end - start for start, end in ranges)

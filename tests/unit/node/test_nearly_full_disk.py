@@ -24,3 +24,14 @@ def test_large_append_fits_just_above_the_threshold(n_bytes: int) -> None:
     harness.store.append(chunk(1), 1, 0, memoryview(data), crc32c(data), spec, outcomes.append)
     harness.disk.settle()
     assert outcomes == [n_bytes]
+
+
+def test_preallocation_of_many_writers_does_not_fill_the_disk() -> None:
+    harness, data, outcomes = DiskHarness(), bytes(LARGE_APPEND_BYTES), list[object]()
+    harness.disk.settle()
+    harness.disk.capacity_bytes -= harness.store._slots._available_bytes(False) - 8 * LARGE_STEP_BYTES
+    spec = FragmentSpec(0, 1, 2, CHUNK_BYTES_MAX)
+    for number in range(1, 25):
+        harness.store.append(chunk(number), 1, 0, memoryview(data), crc32c(data), spec, outcomes.append)
+        harness.disk.settle()
+    assert outcomes == [len(data)] * 24
