@@ -581,7 +581,13 @@ class RaftNode:
             self._waiting.fail_entries(self._quorum_lost())
         if leads != self.is_leader:
             self.is_leader = leads
-            log.info("raft_leadership_changed node=%d is_leader=%s term=%d", self.me, leads, core.term)
+            log.info(
+                "raft_leadership_changed node=%d is_leader=%s term=%d lost_quorum=%s",
+                self.me,
+                leads,
+                core.term,
+                core.lost_quorum is not None,
+            )
             self._on_leadership(leads)
 
     # --- storage

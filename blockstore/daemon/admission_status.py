@@ -129,6 +129,7 @@ class AdmissionMonitor:
         return NodeRejection(
             by,
             refusing[by[0]].rstrip("."),
+            "If the node joined while these peers were down, wait until they have caught up. "
             "If the node was removed from the cluster, run `blockstore cluster join` with an empty "
             "directory to add it again. If its key was rotated, start it from its current directory, not "
             "from an older copy.",
