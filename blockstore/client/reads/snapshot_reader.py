@@ -152,13 +152,21 @@ class CachedSnapshotReader:
             await self._locate_and_read(unresolved, keys, ranges, at, timeout, results)
         return results
 
-    async def read_versions(self, reads: Sequence[RemoteRead], at: int, timeout: TimeLimit) -> list[bytes]:
-        """Read versions that have been looked up. The owner locates those that have moved."""
+    async def read_versions(
+        self,
+        reads: Sequence[RemoteRead],
+        at: int,
+        timeout: TimeLimit,
+        on_moved: Callable[[], None] | None = None,
+    ) -> list[bytes]:
+        """Read versions that have been looked up. If any have moved, call `on_moved` and query the owner."""
         values: dict[RemoteRead, bytes] = {}
         for batch in batch_reads([read for read in reads if read.placements]):
             if (data := await self._read_batch(batch, timeout)) is not None:
                 values.update(zip(batch, data, strict=True))
         if moved := [read for read in reads if read not in values]:
+            if on_moved is not None:
+                on_moved()
             keys, ranges = [read.key for read in moved], [(read.start, read.end) for read in moved]
             results: list[bytes | None] = [None] * len(moved)
             await self._locate_and_read(range(len(moved)), keys, ranges, at, timeout, results)

@@ -24,7 +24,7 @@ from blockstore.gateway.fuse.snapshot.index_directory import IndexDirectory
 from blockstore.gateway.fuse.state import MountState
 from blockstore.models.tree import ROOT
 from blockstore.trees.context import TreeContext
-from blockstore.trees.indexed_session import IndexedTreeSession, entry_index_name, fetch_entry_index
+from blockstore.trees.indexed_session import SpanCachingSession, entry_index_name, fetch_entry_index
 
 log = logging.getLogger("blockstore.fuse")
 
@@ -35,7 +35,7 @@ class MountedSnapshot:
     def __init__(self, tree: TreeContext, index_location: Path | None) -> None:
         assert tree.record is not None
         self._record, self._plain, self._location = tree.record, tree.session, index_location
-        self._session = IndexedTreeSession(tree.session, tree.at)
+        self._session = SpanCachingSession(tree.session, tree.at)
         self._file_name = entry_index_name(tree.session.cluster.cluster_id, tree.view.volume, tree.record)
         self._directory: IndexDirectory | None = None
         self._became_stale = trio.Event()
