@@ -24,12 +24,14 @@ from blockstore.gateway.fuse.handlers.publishing import report_missing_files
 from blockstore.gateway.fuse.handlers.seek_and_copy import SeekAndCopyHandlers
 from blockstore.gateway.fuse.handlers.snapshot_directories import SnapshotDirectories
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
+from blockstore.gateway.fuse.snapshot.indexed_files import IndexedFiles
 from blockstore.gateway.fuse.state import HandlerTable, MountState, Reply
 from blockstore.gateway.fuse.wal_guard import WalGuard
 from blockstore.models.tree import (
     NAME_BYTES_MAX,
 )
 from blockstore.models.tree_rules import refuse
+from blockstore.trees.indexed_session import IndexedTreeSession
 
 SPACE_SECONDS = 10.0
 SYNCHRONOUS_OPS = frozenset((FuseOp.LOOKUP, FuseOp.GETATTR, FuseOp.OPENDIR, FuseOp.RENAME, FuseOp.RENAME2))
@@ -62,6 +64,10 @@ class FuseDispatcher:
             **self._attributes.handlers,
             **self.locks.handlers, **SeekAndCopyHandlers(mounted).handlers,
         }  # fmt: skip
+        self._indexed: IndexedFiles | None = None
+        if isinstance(session := mounted.access.session, IndexedTreeSession):
+            self._indexed = IndexedFiles(mounted, session, self._files)
+            self._handlers[FuseOp.READ] = self._indexed.read
 
     async def maintain(self) -> None:
         """Run the dispatcher's background work until cancelled. Only an exported mount has any."""
@@ -80,8 +86,8 @@ class FuseDispatcher:
             return None
         if r.pid in self._state.kernel_names.replies and r.op in SYNCHRONOUS_OPS:
             self._state.kernel_names.on_continued(r.pid)
-        if r.op == FuseOp.OPEN:
-            return None  # a release that is under way may make its database valid again
+        if r.op == FuseOp.OPEN:  # not intercepted, because a release in progress may make its database valid
+            return self._files.open_now(r)
         if self._state.wal_indexes.invalid and (reply := self._wal_guard.intercept(r)) is not None:
             return reply
         if r.op == FuseOp.READ:
@@ -110,6 +116,8 @@ class FuseDispatcher:
             ) is not None and not parent.access.at:
                 deferred.node.n_lookups += 1
                 return p.encode_entry(deferred.inode, deferred.node.id, 0)
+            if self._indexed is not None:
+                self._indexed.load_entry(parent.ino, name)
             entry = parent.access.find_cached_entry(parent.ino, name)
             if entry is not None:
                 if not parent.access.at:

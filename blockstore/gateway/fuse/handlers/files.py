@@ -174,6 +174,23 @@ class FileHandlers:
             self._state.files.add(node.file)
         return node.file
 
+    def open_now(self, r: FuseRequest) -> bytes | None:
+        """Reply to OPEN of a cached file in a mounted snapshot, and otherwise return None."""
+        if not self._state.access.at or self._state.export is not None:  # an export records its handles
+            return None
+        flags, _ = p.OPEN_IN.unpack_from(r.body)
+        node = self._state.nodes.find(r.node)
+        cached = node.access.find_cached_inode(node.storage_key)
+        if (
+            flags & os.O_ACCMODE
+            or cached is None
+            or not is_stored_at(cached.inode, node.ino, node.storage_key)
+        ):
+            return None
+        file = self._open_file(node, *cached)
+        file.defer_first_span()
+        return self._finish_open(node, file, flags)
+
     async def _open(self, r: FuseRequest) -> bytes:
         """Handle OPEN by fetching the file's current version and allocating a handle."""
         flags, _ = p.OPEN_IN.unpack_from(r.body)
@@ -264,6 +281,8 @@ class FileHandlers:
             mode = p.OPEN_KEEP_CACHE
         else:
             file.kernel_generation = file.generation  # the kernel drops its cached pages
+        if self._state.access.at:
+            mode |= p.OPEN_NO_FLUSH  # there is nothing to store, and the kernel handles the locks
         node.cached = content_stamp(file.inode)
         if _is_cached_read(flags):
             node.read_stamp = node.cached
