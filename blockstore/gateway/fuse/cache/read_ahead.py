@@ -4,6 +4,9 @@ The kernel requests about 128 KiB at a time and waits for each reply. Every requ
 node, so throughput would be a fraction of what the nodes can deliver. Once a process has read 1 MiB
 sequentially, the following spans are prefetched, several at a time and at most twice as much as it has read.
 
+The spans after the end of each sequential run may be wasted. A handle with many short runs, such as a mapping
+of a model's tensors, therefore prefetches only a quarter of a long run, and nothing for a short one.
+
 Prefetched data belongs to one version of the file, and is served only while that is the latest version this
 mount knows. Close-to-open consistency is therefore preserved. A process that already has the file open sees
 later changes a few milliseconds later than without read-ahead, if they are not hidden by the kernel's cache
@@ -40,32 +43,80 @@ IDLE_SECONDS = 10.0
 OUT_OF_ORDER_BYTES = 512 * 1024
 """Offset tolerance for sequential reads. The kernel's concurrent requests arrive in any order."""
 
+RUNS_MAX = 8
+"""Sequential runs to follow on one handle, which the threads that use a memory mapping share."""
+
+RISKED_SHARE = 1 / 8
+"""The share of a handle's bytes that its other runs may have overshot before a run prefetches cautiously."""
+
+LONG_RUN_BYTES = 8 * SPAN_BYTES
+"""The length from which a cautious run prefetches."""
+
+UNUSED_BYTES_MAX = RUNS_MAX * (SPANS_AHEAD + 2) * SPAN_BYTES
+"""A span counts as abandoned when this much of its file has been read since it was prefetched."""
+
+
+class SequentialRun:
+    """A range that was read sequentially, and the most spans that were to be prefetched after it."""
+
+    __slots__ = ("end", "n_spans", "start")
+
+    def __init__(self, start: int) -> None:
+        self.start = self.end = start
+        self.n_spans = 0
+
 
 class SequentialReadDetector:
     """A detector of sequential reads on one file handle."""
 
-    __slots__ = ("_end", "_start")
+    __slots__ = ("_n_risked_spans", "_read_bytes", "_runs")
 
     def __init__(self) -> None:
-        self._start = self._end = 0
+        self._runs: list[SequentialRun] = []  # ordered from most to least recently read
+        self._read_bytes = 0
+        self._n_risked_spans = 0  # the sum of `n_spans` over all runs, including forgotten ones
+
+    @property
+    def run_start(self) -> int:
+        """The offset at which the run of the last read began."""
+        return self._runs[0].start
 
     def read(self, start: int, end: int) -> int:
         """Record a read and return the number of spans to prefetch after `end`."""
-        if abs(start - self._end) > OUT_OF_ORDER_BYTES:
-            self._start = self._end = start
-        self._end = max(self._end, end)
-        sequential_bytes = self._end - self._start
-        if self._start and sequential_bytes <= SPAN_BYTES:  # probably a random read of one record
+        run = self._continue_run(start)
+        run.end = max(run.end, end)
+        self._read_bytes += max(0, end - start)
+        n_risked_by_others = self._n_risked_spans - run.n_spans
+        run_bytes = run.end - run.start
+        if run.start and run_bytes <= SPAN_BYTES:  # probably a random read of one record
             return 0
-        return min(2 * sequential_bytes // SPAN_BYTES, SPANS_AHEAD)
+        if n_risked_by_others * SPAN_BYTES <= RISKED_SHARE * self._read_bytes:
+            n_spans = 2 * run_bytes // SPAN_BYTES
+        else:
+            n_spans = run_bytes // (4 * SPAN_BYTES) if run_bytes >= LONG_RUN_BYTES else 0
+        run.n_spans = max(run.n_spans, min(n_spans, SPANS_AHEAD))
+        self._n_risked_spans = n_risked_by_others + run.n_spans
+        return run.n_spans
+
+    def _continue_run(self, start: int) -> SequentialRun:
+        """Return the run that a read at `start` continues, or a new one, and make it the most recent."""
+        for run in self._runs:
+            if abs(start - run.end) <= OUT_OF_ORDER_BYTES:
+                self._runs.remove(run)
+                break
+        else:
+            run = SequentialRun(start if start > OUT_OF_ORDER_BYTES else 0)
+        self._runs = [run, *self._runs[: RUNS_MAX - 1]]
+        return run
 
 
 class PrefetchedSpan:
     """One prefetched span: 1 MiB, or less at the end of the file."""
 
-    __slots__ = ("data", "is_done", "version")
+    __slots__ = ("data", "is_done", "progress", "version")
 
-    def __init__(self) -> None:
+    def __init__(self, progress: int) -> None:
+        self.progress = progress  # that of its file when the prefetch began
         self.is_done = trio.Event()
         self.data: memoryview | None = None  # stays None if the fetch fails
         self.version = 0
@@ -75,6 +126,7 @@ class FileReadAhead:
     def __init__(self) -> None:
         self._pieces: dict[tuple[OpenFile[FuseNode], int], PrefetchedSpan] = {}
         self._read_at: dict[OpenFile[FuseNode], float] = {}  # ordered from least to most recently read
+        self._progress: dict[OpenFile[FuseNode], int] = {}  # the bytes read since the first prefetch
         self._waiting: list[tuple[OpenFile[FuseNode], int]] = []  # the file and offset of each blocked read
         self._nursery: trio.Nursery | None = None
 
@@ -83,10 +135,17 @@ class FileReadAhead:
         async with trio.open_nursery() as self._nursery:
             await trio.sleep_forever()
 
-    def prefetch(self, file: OpenFile[FuseNode], start: int, n_spans: int, read_bytes: int = 0) -> None:
+    def note_read(self, file: OpenFile[FuseNode], n_bytes: int) -> None:
+        """Count a read, which ages the file's prefetched spans."""
+        if file in self._progress:
+            self._progress[file] += n_bytes
+
+    def prefetch(
+        self, file: OpenFile[FuseNode], start: int, n_spans: int, read_bytes: int = 0, run_start: int = 0
+    ) -> None:
         """Start prefetching up to `n_spans` spans for a sequential reader at offset `start`.
 
-        The reader still needs the `read_bytes` before that offset.
+        The reader still needs the `read_bytes` before that offset. Spans before `run_start` are not its own.
         """
         n_spans = min(n_spans, self._share(file))
         pieces, end = self._pieces, -(-file.inode.size // SPAN_BYTES)
@@ -96,12 +155,23 @@ class FileReadAhead:
             first += 1
         if self._nursery is None or first >= last or (last - first < n_spans // 2 and last < end):
             return
-        needed = [offset for reader, offset in self._waiting if reader is file]
-        self.drop(file, min(start - OUT_OF_ORDER_BYTES, start - read_bytes, *needed) // SPAN_BYTES)
+        last = next((span for span in range(first, last) if (file, span) in pieces), last)
+        progress = self._progress.setdefault(file, 0)
+        needed_from = start - max(OUT_OF_ORDER_BYTES, read_bytes)
+        self._evict(file, range(run_start // SPAN_BYTES, needed_from // SPAN_BYTES))
         if len(pieces) + last - first > SPANS_MAX:
             return  # other readers temporarily exceed their share
-        batch = [pieces.setdefault((file, span), PrefetchedSpan()) for span in range(first, last)]
+        batch = [pieces.setdefault((file, span), PrefetchedSpan(progress)) for span in range(first, last)]
         self._nursery.start_soon(self._fetch, file, first, batch)
+
+    def _evict(self, file: OpenFile[FuseNode], consumed: range) -> None:
+        """Discard the file's consumed and abandoned spans, except those that a blocked read may need."""
+        blocked = {offset // SPAN_BYTES for reader, offset in self._waiting if reader is file}
+        oldest = self._progress[file] - UNUSED_BYTES_MAX
+        for (reader, span), piece in list(self._pieces.items()):
+            is_obsolete = reader is file and (span in consumed or piece.progress < oldest)
+            if is_obsolete and blocked.isdisjoint((span - 1, span)):  # a read covers at most two spans
+                del self._pieces[file, span]
 
     def _share(self, file: OpenFile[FuseNode]) -> int:
         """Mark the file as recently read, evict idle readers, and return how many spans it may prefetch."""
@@ -164,7 +234,7 @@ class FileReadAhead:
 
     @contextmanager
     def reading(self, file: OpenFile[FuseNode], start: int) -> Generator[None]:
-        """Keep the file's spans from `start` on while a read is blocked."""
+        """Keep the spans of a read at `start` while it is blocked."""
         self._waiting.append((file, start))
         try:
             yield
@@ -173,9 +243,9 @@ class FileReadAhead:
             if file in self._read_at:
                 self._mark_read(file)
 
-    def drop(self, file: OpenFile[FuseNode], until: int | None = None) -> None:
-        """Discard the file's spans before the index `until`, or by default all its read-ahead state."""
-        if until is None:
-            self._read_at.pop(file, None)
-        for key in [key for key in self._pieces if key[0] is file and (until is None or key[1] < until)]:
+    def drop(self, file: OpenFile[FuseNode]) -> None:
+        """Discard all read-ahead state of the file."""
+        self._read_at.pop(file, None)
+        self._progress.pop(file, None)
+        for key in [key for key in self._pieces if key[0] is file]:
             del self._pieces[key]

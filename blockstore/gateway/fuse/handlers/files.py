@@ -89,8 +89,9 @@ class FileHandlers:
         if end <= SPAN_BYTES and file.inode.size <= SPAN_BYTES:
             return file.read_now(start, n_bytes)
         n_spans = 0 if handle.flags & os.O_DIRECT else handle.reader.read(start, end)
+        self._state.read_ahead.note_read(file, n_bytes)
         if n_spans and file.is_clean:
-            self._state.read_ahead.prefetch(file, end, n_spans, end - start)
+            self._state.read_ahead.prefetch(file, end, n_spans, end - start, handle.reader.run_start)
         data = file.read_now(start, n_bytes)
         return self._read_ahead(file, start, end) if data is None and n_spans else data
 
