@@ -4,7 +4,7 @@ Its arguments are:
 
 TREE DIRECTORY -o
 store=tcp://node-1:7440,credentials=FILE[,at=SNAPSHOT][,export=STATE_DIR][,alone][,allow_other]
-[,index=DIRECTORY][,stored-by-fsync][,no_name_cache][,ro]...
+[,index=DIRECTORY][,stored-by-fsync][,no_name_cache][,kernel_read_ahead=SIZE][,ro]...
 
 As mount(8) specifies, `-f` mounts nothing and `-s` ignores unknown options.
 """
@@ -19,7 +19,7 @@ from blockstore.gateway.fuse.mount_options import FLAGS, is_valid_option
 from blockstore_cli.main import run
 
 EXIT_MOUNT_FAILED = 32  # mount(8)
-_WITH_VALUE = {"store", "credentials", "at", "export", "index"}
+_WITH_VALUE = {"store", "credentials", "at", "export", "index", "kernel_read_ahead", "kernel-read-ahead"}
 _HOST = re.compile(r"[^=]+:\d+")
 _FLAGS = {
     "ro": "--read-only",
@@ -51,7 +51,7 @@ def translate_arguments(arguments: Sequence[str]) -> list[str]:
     for option in filter(None, options):
         name, _, value = option.partition("=")
         if name in _WITH_VALUE:
-            words += [f"--{name}", value]
+            words += [f"--{name.replace('_', '-')}", value]
         elif option in _FLAGS:
             words.append(_FLAGS[option])
         elif words[-2] == "--store" and _HOST.fullmatch(option):  # Commas also separate hosts.

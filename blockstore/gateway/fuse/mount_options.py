@@ -6,6 +6,10 @@ from collections.abc import Iterable
 from difflib import get_close_matches
 
 from blockstore.errors import InvalidRequest
+from blockstore.ids import MiB
+
+KERNEL_READ_AHEAD_BYTES_MAX = 16 * MiB
+"""Two windows of this size stay below the 48 requests at which the kernel considers a mount congested."""
 
 READ_ONLY, NO_SUID, NO_DEVICES, REMOUNT = 1, 2, 4, 32
 """Flags of mount(2)."""

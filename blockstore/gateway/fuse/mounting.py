@@ -22,11 +22,12 @@ from typing import NamedTuple
 
 from blockstore.errors import InvalidRequest
 from blockstore.gateway.fuse.mount_options import REMOUNT, format_flags
+from blockstore.ids import KiB
 
 TYPE = "fuse.blockstore"
 DETACH = 2
 ALLOW_OTHER = ",default_permissions,allow_other"
-READ_AHEAD_KIB = 512
+READ_AHEAD_BYTES = 512 * KiB
 """Size of the kernel's read-ahead for sequential reads. Its default is a quarter of this."""
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
@@ -45,7 +46,9 @@ class OwnMount:
     Its device number identifies it only until its connection ends, because the kernel then reuses the number.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, read_ahead_bytes: int | None = None) -> None:
+        """With `read_ahead_bytes`, mounting fails unless the kernel's read-ahead can be set to that size."""
+        self._read_ahead_bytes = read_ahead_bytes
         self._directory, self._mount_point, self._device = directory, "", ""
 
     def mount(self, name: str, flags: int, *, allow_other: bool) -> int:
@@ -53,6 +56,16 @@ class OwnMount:
         self._mount_point = os.path.realpath(self._directory)  # later, this would block on our own reply
         file = mount(self._directory, name, flags, allow_other=allow_other)
         self._device = read_mounts().get(self._mount_point, MountEntry()).device
+        if self._read_ahead_bytes is not None:
+            try:
+                _write_read_ahead(self._device, self._read_ahead_bytes)
+            except OSError as error:
+                os.close(file)
+                self.try_unmount(lazily=True)
+                raise InvalidRequest(
+                    f"Cannot set the kernel's read-ahead for {self._directory}: {error.strerror}. "
+                    "Mount as root with a writable /sys, or omit --kernel-read-ahead."
+                ) from error
         return file
 
     def is_attached(self) -> bool:
@@ -117,7 +130,11 @@ def remount(directory: Path, flags: int) -> None:
 def set_read_ahead(device: str) -> None:
     """Try to raise the kernel's read-ahead size for MAJOR:MINOR. This fails in some containers."""
     with suppress(OSError):
-        Path(f"/sys/class/bdi/{device}/read_ahead_kb").write_text(str(READ_AHEAD_KIB))
+        _write_read_ahead(device, READ_AHEAD_BYTES)
+
+
+def _write_read_ahead(device: str, n_bytes: int) -> None:
+    Path(f"/sys/class/bdi/{device}/read_ahead_kb").write_text(str(n_bytes // KiB))
 
 
 def unmount(directory: Path, *, lazily: bool = False) -> None:

@@ -23,6 +23,7 @@ from blockstore.gateway.fuse.handlers.namespace import NamespaceHandlers
 from blockstore.gateway.fuse.handlers.publishing import report_missing_files
 from blockstore.gateway.fuse.handlers.seek_and_copy import SeekAndCopyHandlers
 from blockstore.gateway.fuse.handlers.snapshot_directories import SnapshotDirectories
+from blockstore.gateway.fuse.mount_options import KERNEL_READ_AHEAD_BYTES_MAX
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.snapshot.indexed_files import IndexedFiles
 from blockstore.gateway.fuse.state import HandlerTable, MountState, Reply
@@ -208,7 +209,7 @@ class FuseDispatcher:
             )
         return p.INIT_OUT.pack(
             *p.VERSION,
-            p.WRITE_BYTES_MAX,  # maximum read-ahead
+            KERNEL_READ_AHEAD_BYTES_MAX,  # the kernel takes the smaller of this and its own setting
             flags & features,
             64,
             48,

@@ -84,7 +84,8 @@ def start_background_tasks(
     snapshot: MountedSnapshot | None,
 ) -> None:
     """Start the tasks that do not depend on the connection to the kernel."""
-    nursery.start_soon(mounted.read_ahead.run)
+    if mounted.prefetches:
+        nursery.start_soon(mounted.read_ahead.run)
     if snapshot is not None:
         mounted.deletion_check = snapshot.check
         nursery.start_soon(snapshot.run, mounted)
@@ -133,6 +134,7 @@ async def serve(
     allow_other: bool = False,
     stored_by_fsync: bool = False,
     caches_names: bool = True,
+    kernel_read_ahead_bytes: int | None = None,
     index_directory: Path | None = None,
     on_ready: Callable[[], None] = lambda: None,
     on_busy: Callable[[], None] = lambda: None,
@@ -143,6 +145,7 @@ async def serve(
     `is_alone`, no other mount may write, so the kernel caches entries and attributes and handles locks
     itself. With `stored_by_fsync`, small changes are acknowledged first and stored in batches. A tree that
     is not the primary is mounted read-only. `index_directory` replaces the default for a snapshot's index.
+    With `kernel_read_ahead_bytes`, the kernel reads that far ahead, and the mount prefetches no spans.
 
     Raises:
         Unavailable: Buffered writes or acknowledged changes could not be stored.
@@ -155,12 +158,13 @@ async def serve(
     mounted = MountState(tree, is_alone=is_alone, is_fixed=is_fixed, stored_by_fsync=stored_by_fsync)
     mounted.has_local_locks |= is_mirror
     mounted.caches_names = caches_names
+    mounted.prefetches = kernel_read_ahead_bytes is None
     mounted.permissions = MountPermissions(
         allow_other, await fetch_acl_enforcement(tree.session, OPERATION_SECONDS)
     )
     background = MountBackgroundTasks(mounted)
     operations = FuseDispatcher(mounted, follow_space(store, mounted))
-    own_mount = OwnMount(directory)
+    own_mount = OwnMount(directory, kernel_read_ahead_bytes)
     if not is_fixed:
         await operations.locks.mount_lock.enter()
     try:

@@ -131,6 +131,8 @@ class MountState:
         self.nodes = _create_node_table(self.access, export)
         self.caches_names = True
         """False with `--no-name-cache`."""
+        self.prefetches = True
+        """False with `--kernel-read-ahead`."""
         self.kernel_names = KernelNames(self.access.inode_cache.is_own)
         self.stale_entries = StaleEntries(self.access)
         self.page_drops = PageDrops()

@@ -23,7 +23,13 @@ from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import InvalidRequest, NotAStore, NotFound, Unavailable, in_use
 from blockstore.formatting import escape_name
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS
-from blockstore.gateway.fuse.mount_options import FLAGS, READ_ONLY, REMOUNT, parse_flags
+from blockstore.gateway.fuse.mount_options import (
+    FLAGS,
+    KERNEL_READ_AHEAD_BYTES_MAX,
+    READ_ONLY,
+    REMOUNT,
+    parse_flags,
+)
 from blockstore.gateway.fuse.mount_sync import sync_mount
 from blockstore.gateway.fuse.mounting import (
     is_device_alive,
@@ -34,8 +40,10 @@ from blockstore.gateway.fuse.mounting import (
 )
 from blockstore.gateway.fuse.server import changes_lost, serve
 from blockstore.gateway.fuse.system_log import SystemLogHandler
+from blockstore.ids import KiB, MiB
 from blockstore_cli.files.transfers import open_async_store
 from blockstore_cli.output import print_line, print_notice, print_result
+from blockstore_cli.quantities import BYTES
 from blockstore_cli.settings import CliSettings, LocalCommand, StoreCommand, example, settings
 from blockstore_cli.timestamps import check_unambiguous, parse_times
 
@@ -65,6 +73,7 @@ class MountOptions:
     by_name: bool
     index: Path | None
     no_name_cache: bool
+    kernel_read_ahead: int | None
 
 
 @click.command(
@@ -94,6 +103,12 @@ class MountOptions:
     "--no-name-cache",
     is_flag=True,
     help="Let the kernel cache no directory names. This is slower, but safe if the machine is suspended.",
+)
+@click.option(
+    "--kernel-read-ahead",
+    type=BYTES,
+    help="Let the kernel read this far ahead in large files, instead of the mount. "
+    "4M suits model weights that are loaded completely. Needs root.",
 )
 @click.option("--allow-other", is_flag=True, help="Allow access by other users, subject to file permissions.")
 @click.option(
@@ -130,6 +145,7 @@ def mount(
     alone: bool,
     stored_by_fsync: bool,
     no_name_cache: bool,
+    kernel_read_ahead: int | None,
     allow_other: bool,
     export: Path | None,
     options: str,
@@ -152,6 +168,10 @@ def mount(
         raise InvalidRequest("--stored-by-fsync contradicts the options sync and dirsync. Omit one of them.")
     if no_name_cache and alone:
         raise InvalidRequest("--no-name-cache contradicts --alone, which caches all names. Omit one of them.")
+    if kernel_read_ahead is not None and not 4 * KiB <= kernel_read_ahead <= KERNEL_READ_AHEAD_BYTES_MAX:
+        raise InvalidRequest(
+            f"--kernel-read-ahead must be between 4K and {KERNEL_READ_AHEAD_BYTES_MAX // MiB}M."
+        )
     if flags & REMOUNT:
         remount(directory, flags)
         print_result(
@@ -179,6 +199,7 @@ def mount(
         by_name,
         index,
         no_name_cache,
+        kernel_read_ahead,
     )
     if export is None:
         trio.run(_mount, settings(), mount_options)
@@ -223,7 +244,7 @@ async def _mount(config: CliSettings, options: MountOptions) -> None:
                 store, context_of(tree), options.directory, flags=options.flags, is_alone=options.alone,
                 allow_other=options.allow_other, stored_by_fsync=options.stored_by_fsync,
                 caches_names=not options.no_name_cache, index_directory=options.index, on_ready=on_ready,
-                on_busy=_report_busy,
+                on_busy=_report_busy, kernel_read_ahead_bytes=options.kernel_read_ahead,
             )  # fmt: skip
 
 
@@ -252,6 +273,7 @@ def _keep_mount(config: CliSettings, options: MountOptions, state_dir: Path) -> 
         "at": options.at,
         "export": state_dir,
         "index": options.index,
+        "kernel-read-ahead": options.kernel_read_ahead,
     }
     switches = {
         "--json": config.json, "--read-only": config.read_only, "--options=ro": options.flags & READ_ONLY,
@@ -267,6 +289,7 @@ def _keep_mount(config: CliSettings, options: MountOptions, state_dir: Path) -> 
     return keep_mount(
         options.name, options.directory, state_dir, arguments, allow_other=options.allow_other,
         flags=options.flags | READ_ONLY * bool(options.at), on_ready=on_ready, on_busy=_report_busy,
+        kernel_read_ahead_bytes=options.kernel_read_ahead,
     )  # fmt: skip
 
 
@@ -311,7 +334,7 @@ async def _serve_descriptor(
                 store, context_of(tree), file, state_dir, is_alone=options.alone,
                 is_read_only=bool(options.flags & READ_ONLY), stored_by_fsync=options.stored_by_fsync,
                 allow_other=options.allow_other, index_directory=options.index, on_ready=on_ready,
-                caches_names=not options.no_name_cache,
+                caches_names=not options.no_name_cache, prefetches=options.kernel_read_ahead is None,
             )  # fmt: skip
         except NotFound:
             check_same_store(store, file, state_dir)

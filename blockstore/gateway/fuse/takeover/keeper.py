@@ -44,6 +44,7 @@ def keep_mount(
     *,
     flags: int,
     allow_other: bool,
+    kernel_read_ahead_bytes: int | None = None,
     on_ready: Callable[[str], None],
     on_busy: Callable[[], None],
 ) -> int:
@@ -59,7 +60,7 @@ def keep_mount(
     if Path(os.path.realpath(state_dir)).is_relative_to(os.path.realpath(directory)):
         raise InvalidRequest(f"The state directory {state_dir} must be outside the mount point.")
     is_ready = is_interrupted = False
-    own_mount = OwnMount(directory)
+    own_mount = OwnMount(directory, kernel_read_ahead_bytes)
 
     def announce_once(line: str) -> None:
         nonlocal is_ready

@@ -238,6 +238,7 @@ async def serve_descriptor(
     allow_other: bool = False,
     stored_by_fsync: bool = False,
     caches_names: bool = True,
+    prefetches: bool = True,
     index_directory: Path | None = None,
     on_ready: Callable[[], None] = lambda: None,
 ) -> None:
@@ -274,7 +275,7 @@ async def serve_descriptor(
         export=state_dir, first_handle=identity.generation << HANDLE_BITS,
     )  # fmt: skip
     mounted.has_local_locks |= is_mirror
-    mounted.caches_names = caches_names
+    mounted.caches_names, mounted.prefetches = caches_names, prefetches
     mounted.permissions = MountPermissions(allow_other, identity.tree_enforces_acls)
     if allow_other and tree_enforces_acls and not identity.tree_enforces_acls:
         log.warning("acls_not_enforced tree=%s", tree.name)
