@@ -12,6 +12,7 @@ import trio
 from blockstore.errors import Unavailable
 from blockstore.gateway.fuse.cache.read_ahead import (
     IDLE_SECONDS,
+    RUNS_MAX,
     SPANS_AHEAD,
     SPANS_MAX,
     FileReadAhead,
@@ -175,3 +176,46 @@ async def test_spans_are_validated_after_the_lease_has_lapsed(ahead: FileReadAhe
     assert await read(ahead, file, MiB, MiB + 2)
     file.cached_version, file.uncached_version = None, version
     assert await read(ahead, file, MiB, MiB + 2) == (bytes([1, 1]) if version == 1 else None)
+
+
+def read_run(reader: SequentialReadDetector, first: int, n_spans: int) -> int:
+    return [reader.read(span * MiB, (span + 1) * MiB) for span in range(first, first + n_spans)][-1]
+
+
+def test_records_after_a_header_trigger_no_read_ahead() -> None:
+    reader = SequentialReadDetector()
+    reader.read(0, 4 * KiB)
+    assert not any(read_run(reader, first, 4) for first in range(20, 400, 20))
+    assert read_run(reader, 500, 5) == SPANS_AHEAD
+
+
+def test_short_runs_overshoot_by_a_bounded_share() -> None:
+    reader = SequentialReadDetector()
+    windows = [read_run(reader, first, 6) for first in range(20, 2_020, 20)]
+    assert windows[0] == SPANS_AHEAD
+    assert sum(windows) <= 600 / 8 + SPANS_AHEAD
+    assert read_run(reader, 5_000, 32) == SPANS_AHEAD
+    assert len(reader._runs) == RUNS_MAX
+
+
+async def test_interleaved_runs_keep_their_spans(ahead: FileReadAhead) -> None:
+    file: Any = File(200 * MiB)
+    reader = SequentialReadDetector()
+    for step in range(20):
+        for start in ((first + step) * MiB for first in (0, 50, 100, 150)):
+            ahead.note_read(file, MiB)
+            ahead.prefetch(file, start + MiB, reader.read(start, start + MiB), MiB, reader.run_start)
+            assert await read(ahead, file, start, start + 2) or step < 8
+    fetched = [span for first, last in file.fetched for span in range(first, last)]
+    assert len(fetched) == len(set(fetched))
+
+
+async def test_abandoned_spans_are_reused_and_then_evicted(ahead: FileReadAhead) -> None:
+    file: Any = File(250 * MiB)
+    for start in range(240 * MiB, 0, -10 * MiB):
+        ahead.note_read(file, 20 * MiB)
+        ahead.prefetch(file, start, SPANS_AHEAD, 0, start)
+        assert await read(ahead, file, start, start + 2)
+    ahead.prefetch(file, 7 * MiB, SPANS_AHEAD, 0, 7 * MiB)
+    assert await read(ahead, file, 9 * MiB, 11 * MiB)
+    assert file.fetched[-1] == (7, 10)

@@ -49,6 +49,9 @@ RUNS_MAX = 8
 RISKED_SHARE = 1 / 8
 """The share of a handle's bytes that its other runs may have overshot before a run prefetches cautiously."""
 
+RECORD_BYTES_MAX = 4 * SPAN_BYTES
+"""A run of up to this size, on a handle that has read elsewhere, is probably a random read of one record."""
+
 LONG_RUN_BYTES = 8 * SPAN_BYTES
 """The length from which a cautious run prefetches."""
 
@@ -88,7 +91,7 @@ class SequentialReadDetector:
         self._read_bytes += max(0, end - start)
         n_risked_by_others = self._n_risked_spans - run.n_spans
         run_bytes = run.end - run.start
-        if run.start and run_bytes <= SPAN_BYTES:  # probably a random read of one record
+        if run.start and run_bytes <= (RECORD_BYTES_MAX if len(self._runs) > 1 else SPAN_BYTES):
             return 0
         if n_risked_by_others * SPAN_BYTES <= RISKED_SHARE * self._read_bytes:
             n_spans = 2 * run_bytes // SPAN_BYTES
