@@ -23,7 +23,7 @@ A store that is restored from a copy can reuse chunk IDs, and a part of a span h
 """
 LOCATED_AHEAD_MAX = 64
 LOCATED_AHEAD_FACTOR = 8
-"""Spans to locate ahead for each known span directly before a miss. A random read thus locates only its own."""
+"""Spans to locate ahead for each known span directly before a miss. A random read locates none."""
 
 _SPAN_KEY_BYTES = len(span_key(0, 0))
 
