@@ -160,8 +160,7 @@ def measure(arguments: Sequence[str] = ("--only=writes", "--only=reads", "--turn
         f"""fio sends random 4 KiB requests over a Unix socket to a 64 MiB device on three nodes. The baseline
         for writes is the Python `BlockDevice` API. The baseline for reads is `qemu-nbd` serving a local file.
         Gateway and baseline alternate for {options.turns} rounds. No writer is connected during the reads, so
-        the gateway holds no claim and requests every location from the owner. It caches locations only for
-        snapshots and for devices that it has claimed.""",
+        the gateway holds no claim and caches locations under read leases.""",
         table(["Requests per second", "Gateway", "Baseline", "Ratio"], bench.rows),
     )
 

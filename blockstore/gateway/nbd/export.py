@@ -1,6 +1,6 @@
 """An NBD export: one device or snapshot, shared by all connections to it.
 
-An export starts as a reader and becomes the device's writer at its first write, so reading never disturbs a
+An export starts as a reader and becomes the device's writer at its first write, so reading never displaces a
 writer elsewhere. If the gateway's state holds a token at startup, the export becomes the writer immediately,
 provided that the device still has that token. It becomes a reader again when its clients have left cleanly.
 
@@ -23,6 +23,7 @@ from blockstore.devices.allocation import AllocationCursor
 from blockstore.devices.diff import RangeCursor
 from blockstore.devices.fencing import DeviceWriterState
 from blockstore.devices.reading import (
+    BlockMapProvider,
     SnapshotMapProvider,
     fetch_data_runs,
     fetch_size,
@@ -33,6 +34,7 @@ from blockstore.devices.writing import DeviceWriter
 from blockstore.errors import BlockStoreError, NoSpace, PermissionDenied, ReadOnlyVolume, TakenOver
 from blockstore.gateway.nbd.claims import ClientTracker, NbdClient
 from blockstore.gateway.nbd.claims_driver import ClaimDriver
+from blockstore.gateway.nbd.leased_map import LeasedMapProvider
 from blockstore.gateway.nbd.merging import BackgroundMerger, StartTask
 from blockstore.gateway.nbd.retry import NbdRetry
 from blockstore.gateway.nbd.write_ordering import NbdWriteQueue
@@ -87,8 +89,9 @@ class NbdExport:
         self.retry = NbdRetry(session.name)
         self.clients = ClientTracker()
         self._claims = ClaimDriver(session, tokens, server)
-        self._map_provider: SnapshotMapProvider | DeviceWriterState | None = (
-            SnapshotMapProvider() if at else None
+        self._start_task = start_task
+        self._map_provider: BlockMapProvider = (
+            SnapshotMapProvider() if at else LeasedMapProvider(session, start_task)
         )
         self._writer: DeviceWriterState | None = None
         self._merger = BackgroundMerger(session, start_task)
@@ -121,12 +124,16 @@ class NbdExport:
 
     async def disconnect(self, client: NbdClient, *, is_clean: bool) -> None:
         """Unregister a connection whose requests have ended, and release the claim if no guest remains."""
-        if not self.clients.close(client, is_clean=is_clean):
+        must_release = self.clients.close(client, is_clean=is_clean)
+        if not (self.clients.n_open or self.at or self._writer):  # An unused export keeps no locations.
+            self._map_provider = LeasedMapProvider(self.session, self._start_task)
+        if not must_release:
             return
         async with self._takeover_lock:
             if self.clients.n_open or (writer := self._writer) is None:
                 return
-            self._writer = self._map_provider = None  # A new connection's write now waits for the lock.
+            self._writer = None  # A new connection's write now waits for the lock.
+            self._map_provider = LeasedMapProvider(self.session, self._start_task)
             writer.mark_taken_over(self.session.name)
             try:
                 self._is_lost = not await self.retry(partial(self._claims.release, writer.token))
@@ -140,7 +147,7 @@ class NbdExport:
 
     def read_now(self, start: int, end: int) -> bytes | None:
         """Return the byte range if it can be read without waiting, and otherwise None."""
-        return None if self._map_provider is None else read_now(self.session, self._map_provider, start, end)
+        return None if self._is_lost else read_now(self.session, self._map_provider, start, end)
 
     async def read(self, start: int, end: int) -> bytes:
         """Read a byte range with retries, failing if the device was taken over."""
