@@ -1,6 +1,7 @@
 """Runs the command line of any release, and answers each line of input with its CPU time and requests.
 
-This file is run by its path, because a release does not include it.
+This file is run by its path, because a release does not include it. `REDIRECTED_PORTS` may hold a JSON
+object that maps the ports of nodes to those of a proxy.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from collections import Counter
 from typing import Any
 
 from blockstore.client.owner_session import OwnerSession
+from blockstore.runtime.net import rpc_client
 from blockstore_cli import main as command_line
 
 
@@ -27,6 +29,9 @@ def main() -> None:
         while os.read(0, 1):
             print(json.dumps([time.process_time(), dict(requests)]), flush=True)
 
+    if ports := json.loads(os.environ.get("REDIRECTED_PORTS", "{}")):
+        connect_tcp = rpc_client.connect_tcp
+        rpc_client.connect_tcp = lambda host, port: connect_tcp(host, ports[str(port)])
     OwnerSession.call = count_call
     threading.Thread(target=report, daemon=True).start()
     command_line.main()
