@@ -34,7 +34,7 @@ LEVELS: Final = {
         "Floors of open journal chunks; reports of unreadable fragment files and of refused clients; "
         "cache leases; the hosts and processes of mounts; public access blocks and ownership controls; "
         "warnings about the locks of backups; expiry that keeps null versions; forwarded appends; "
-        "sync caches."
+        "sync caches; companion keys in listings."
     ),
 }
 

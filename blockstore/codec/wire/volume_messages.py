@@ -252,6 +252,7 @@ class KeyPage(WireStruct, frozen=True, tag=39):
     next: bytes = b""  # The start of the next page.
     placements: dict[ChunkId, Placement] = msgspec.field(default_factory=dict)
     """The placement of every chunk that is referenced or must be read."""
+    companion: Entry | None = None  # The entry of `ListKeys.companion`, without extents, if the key exists.
 
 
 class ListKeys(VolumeRequest[KeyPage], frozen=True, tag=38):
@@ -272,6 +273,7 @@ class ListKeys(VolumeRequest[KeyPage], frozen=True, tag=38):
     end: bytes = b""
     without_view: bool = False  # No later page will pass `at`, so the owner need not retain this state.
     with_versions: bool = False  # Without a prefix, begin at `VERSION_KEYS`. Needs level 6.
+    companion: bytes = b""  # Another key to read atomically with the page. Owners before level 7 ignore it.
 
 
 class SnapshotDelete(VolumeRequest[Ok], frozen=True, tag=41):

@@ -15,6 +15,7 @@ from blockstore.codec.messages import (
     FIRST_VISIBLE_KEY,
     HIDDEN,
     VERSION_KEYS,
+    Entry,
     FindVersions,
     KeyPage,
     ListKeys,
@@ -50,13 +51,16 @@ def list_keys(op: ListKeys, state: VolumeState, now: float) -> KeyPage:
     )
     if op.with_extents:  # Clients look up a value whose extents are omitted.
         entries = [replace(entry, extents=()) if is_segmented(entry.extents) else entry for entry in entries]
+    companion = None
+    if op.companion and (version := state.map.find(op.companion, shown)) is not None:
+        companion = Entry(op.companion, version.sequence, version.meta or b"", version.size, version.crc, ())
     at = op.at
     if at:
         state.extend_view(at, now + VIEW_SECONDS)
     elif rest and not op.without_view and not op.prefix.startswith(HIDDEN):
         at = state.open_view(now + VIEW_SECONDS)
     placements = state.chunks.placements_of(extent for entry in entries for extent in entry.extents)
-    return KeyPage(tuple(entries), bool(rest), at, rest, placements)
+    return KeyPage(tuple(entries), bool(rest), at, rest, placements, companion)
 
 
 def read_versions(op: ListVersions | FindVersions, state: VolumeState) -> VersionPage | LookupManyResponse:

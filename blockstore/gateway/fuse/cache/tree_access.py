@@ -12,9 +12,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
 from typing import NamedTuple, Protocol
 
+from msgspec.structs import replace
+
 from blockstore.client.reads.batch_read import FetchedVersion
 from blockstore.client.retry import ConflictRetry
-from blockstore.codec.messages import ABSENT, ListKeys
+from blockstore.codec.messages import ABSENT, KeyPage, ListKeys
 from blockstore.config import StallSeconds
 from blockstore.errors import (
     BlockStoreError,
@@ -127,6 +129,7 @@ class TreeAccess:
         self.shared_directories = SharedDirectories()
         self.quota = QuotaEstimate(self.now)
         self._confirmed_at = float("-inf")  # when the last successful commit was sent
+        self._gets_companions = True  # whether the owner is expected to answer `ListKeys.companion`
         self._caller = tree.session.cluster.caller
 
     def now(self) -> float:
@@ -232,12 +235,23 @@ class TreeAccess:
         await self.fetch([key for key in inode_keys if key not in cache])
         self._stat_ahead.end_page(directory, added, page.next if page.more else b"", self.now())
 
-    async def reveal_deferred(self, directory: int) -> None:
-        """Make another mount store the files whose creation it has deferred in a directory."""
-        if self.leases.mount and not self.leases.is_leased(directory):
-            [folder] = await self.fetch([inode_key(directory)])
-            if folder is not None:
-                await self._recall_foreign_lease(folder.inode)
+    async def _fetch_revealed_page(self, directory: int, request: ListKeys) -> KeyPage:
+        """Fetch a page that includes the files whose creation another mount has deferred.
+
+        The directory's inode names the holder of its lease. It comes with the page unless the owner is older.
+        """
+        request, folder = replace(request, companion=inode_key(directory)), None
+        if self._gets_companions:
+            page = await self.session.fetch_page(request, TIMEOUT_SECONDS)
+            if page.companion is not None:
+                folder = decode_inode(page.companion.meta, "a directory")
+                if not await self._recall_foreign_lease(folder):
+                    return page
+        if folder is None and (fetched := (await self.fetch([request.companion]))[0]) is not None:
+            await self._recall_foreign_lease(fetched.inode)
+        page = await self.session.fetch_page(request, TIMEOUT_SECONDS)
+        self._gets_companions = page.companion is not None
+        return page
 
     async def _recall_foreign_lease(self, folder: Inode) -> bool:
         """Recall another mount's lease. Return False if there is none or this mount cannot write."""
@@ -325,11 +339,19 @@ class TreeAccess:
         return results
 
     async def list_names(
-        self, directory: int, at: int, start: bytes, *, limit: int = PAGE_NAMES, without_view: bool = False
+        self,
+        directory: int,
+        at: int,
+        start: bytes,
+        *,
+        limit: int = PAGE_NAMES,
+        without_view: bool = False,
+        recalls: bool = False,
     ) -> tuple[list[tuple[bytes, Inode, bytes]], int, bytes]:
         """Fetch one page of a directory.
 
-        `without_view` means that the caller will not continue at the returned sequence.
+        `without_view` means that the caller will not continue at the returned sequence. With `recalls`, the
+        listing includes the files whose creation another mount has deferred.
 
         Returns:
             The entries as (name, inode, inode key), the sequence at which they were read, and the start of
@@ -342,7 +364,10 @@ class TreeAccess:
         seen: list[tuple[bytes, VersionedInode]] = []
         try:
             request = ListKeys(prefix, limit=limit, at=at or self.at, start=start, without_view=without_view)
-            page = await self.session.fetch_page(request, TIMEOUT_SECONDS)
+            if recalls and self.leases.mount and not self.leases.is_leased(directory):
+                page = await self._fetch_revealed_page(directory, request)
+            else:
+                page = await self.session.fetch_page(request, TIMEOUT_SECONDS)
             seen = [
                 (entry.key, VersionedInode(decode_inode(entry.meta, "a directory entry"), entry.sequence))
                 for entry in page.entries

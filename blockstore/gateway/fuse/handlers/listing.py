@@ -114,7 +114,6 @@ class ListingHandlers:
         if not listing.is_begun:
             listing.names = await self._list_dots(node)
             if not (node.access.at or node.is_snapshot_list):
-                await node.access.reveal_deferred(node.ino)
                 listing.deferred = self._state.deferred_in(node.ino)
                 listing.names += [
                     (name, file.inode, file.node.storage_key) for name, file in listing.deferred.items()
@@ -123,7 +122,7 @@ class ListingHandlers:
             listing.names += await self._snapshots.list_entries(node)
         else:
             page, listing.at, listing.start = await node.access.list_names(
-                node.ino, listing.at, listing.start
+                node.ino, listing.at, listing.start, recalls=not listing.is_begun
             )
             if not node.access.at:
                 self._state.small_files.note_listing(page)
@@ -139,9 +138,8 @@ class ListingHandlers:
         node, with_attributes = self._state.nodes.find(r.node), r.op == FuseOp.READDIRPLUS
         numbered: list[tuple[int, ListedEntry]] = []
         start: bytes | None = b""
+        recalls = cookie < cookies.FIRST_NAME_COOKIE and flags != KERNEL_SEARCH_FLAGS
         if cookie < cookies.FIRST_NAME_COOKIE:
-            if not node.is_snapshot_list and flags != KERNEL_SEARCH_FLAGS:
-                await node.access.reveal_deferred(node.ino)
             numbered += zip(
                 (cookies.AFTER_DOT, cookies.AFTER_DOT_DOT), await self._list_dots(node), strict=True
             )
@@ -155,7 +153,9 @@ class ListingHandlers:
         limit = min(n_bytes // _count_bytes(b"x", with_attributes), PAGE_NAMES)
         page: list[ListedEntry] = []
         while not page and start is not None:  # an empty reply would end the listing
-            page, start = await self._fetch_page(node, start, limit)
+            page, start = await self._fetch_page(node, start, limit, recalls=recalls)
+        if recalls and not page:
+            await self._state.inode(node)  # raises ESTALE if the listing has found the directory removed
         for index, entry in enumerate(page):
             n_bytes -= _count_bytes(entry[0], with_attributes)
             if n_bytes < 0:
@@ -166,7 +166,7 @@ class ListingHandlers:
         return b"".join(self._emit(node, entry, following, with_attributes) for following, entry in numbered)
 
     async def _fetch_page(
-        self, node: FuseNode, start: bytes, limit: int
+        self, node: FuseNode, start: bytes, limit: int, *, recalls: bool = False
     ) -> tuple[list[ListedEntry], bytes | None]:
         """Return entries from the name `start` on, in order, and the start of the next page or None."""
         if node.is_snapshot_list:
@@ -175,7 +175,7 @@ class ListingHandlers:
         # Collect these first, or a file that is stored during the request could be in neither set.
         deferred = {} if node.access.at else self._state.deferred_in(node.ino)
         page, _, next_key = await node.access.list_names(
-            node.ino, 0, entry_key(node.ino, start), limit=limit, without_view=True
+            node.ino, 0, entry_key(node.ino, start), limit=limit, without_view=True, recalls=recalls
         )
         if not node.access.at:
             self._state.small_files.note_listing(page)
