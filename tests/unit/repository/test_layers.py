@@ -118,6 +118,7 @@ PURE_MODULES = {
     "runtime/net": "call_table receive_gate",
     "schedules": "*",
     "sync": "file_comparison synchronizer",
+    "trees": "span_locations",
     "volume/chunks": """
         allocator chunk_map class_rules deletion_queue disk_selection entry fault_tolerance flatten_admission
         floors indexes inventory open_groups pressure rebalance repair space table table_snapshot victims
