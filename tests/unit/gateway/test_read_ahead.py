@@ -189,6 +189,11 @@ def test_records_after_a_header_trigger_no_read_ahead() -> None:
     assert read_run(reader, 500, 5) == SPANS_AHEAD
 
 
+def test_header_does_not_make_a_long_run_cautious() -> None:
+    reader = SequentialReadDetector()
+    assert [read_run(reader, 0, 1), read_run(reader, 50, 5)] == [2, SPANS_AHEAD]
+
+
 def test_short_runs_overshoot_by_a_bounded_share() -> None:
     reader = SequentialReadDetector()
     windows = [read_run(reader, first, 6) for first in range(20, 2_020, 20)]

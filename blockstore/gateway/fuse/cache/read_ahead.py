@@ -49,6 +49,9 @@ RUNS_MAX = 8
 RISKED_SHARE = 1 / 8
 """The share of a handle's bytes that its other runs may have overshot before a run prefetches cautiously."""
 
+HEADER_SPANS = 2
+"""The overshoot after reading a file's header, which does not count toward that share."""
+
 RECORD_BYTES_MAX = 4 * SPAN_BYTES
 """A run of up to this size, on a handle that has read elsewhere, is probably a random read of one record."""
 
@@ -93,7 +96,7 @@ class SequentialReadDetector:
         run_bytes = run.end - run.start
         if run.start and run_bytes <= (RECORD_BYTES_MAX if len(self._runs) > 1 else SPAN_BYTES):
             return 0
-        if n_risked_by_others * SPAN_BYTES <= RISKED_SHARE * self._read_bytes:
+        if (n_risked_by_others - HEADER_SPANS) * SPAN_BYTES <= RISKED_SHARE * self._read_bytes:
             n_spans = 2 * run_bytes // SPAN_BYTES
         else:
             n_spans = run_bytes // (4 * SPAN_BYTES) if run_bytes >= LONG_RUN_BYTES else 0
