@@ -91,9 +91,11 @@ class ReadBenchmark:
     def measure_weights(self) -> None:
         self._link.round_trip_seconds = 0
         quarters = [(start + (end - start) // 4, (start + end) // 2) for start, end in self._model.tensors]
-        for option in ("", "--kernel-read-ahead=4M"):
+        whole, slices = ("Whole tensors", self._model.tensors), ("Slices", quarters)
+        cases = {"": [whole, slices], "--kernel-read-ahead=4M": [whole], "--kernel-read-ahead=128K": [slices]}
+        for option, workloads in cases.items():
             with self._mount_both("--at=v1", own_option=option) as mounts:
-                for name, ranges in (("Whole tensors", self._model.tensors), ("Slices", quarters)):
+                for name, ranges in workloads:
                     label = f"{name}, `{f'--at {option}'.strip()}`: bytes per byte"
                     labels = [label, "The same: owner requests", "The same: CPU ms per MiB"]
                     self._compare(mounts, partial(self._read_mapped, ranges), labels)
