@@ -24,7 +24,6 @@ from blockstore.chunk.client import NodeTable, ShortCircuitReader
 from blockstore.chunk.forwarding import ForwardingPolicy
 from blockstore.chunk.node_table import address_in
 from blockstore.client.exact_policies import with_exact_policies
-from blockstore.client.location import read_switch
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.feature_level import LEVEL_WITH_FORWARDING
 from blockstore.codec.messages import FetchView, View, VolumeView
@@ -47,6 +46,7 @@ from blockstore.errors import (
 from blockstore.ids import NodeId, RequestId, SessionId
 from blockstore.runtime.deadlines import Attempt, AttemptTimeout, Deadline, deadline_after
 from blockstore.runtime.interfaces import Address, Caller, LocalFiles, describe_node
+from blockstore.runtime.machine.switches import read_switch
 
 A = TypeVar("A")
 T = TypeVar("T")

@@ -196,11 +196,3 @@ def read_config(environment: Mapping[str, str]) -> dict[str, str]:
         return parse_config(content)
     except ValueError as error:
         raise InvalidRequest(f"Cannot read {path}: {error}.") from error
-
-
-def read_switch(variable: str, *, default: bool) -> bool:
-    """Return whether an environment variable is 1 or 0. Raise `InvalidRequest` for other values."""
-    value = os.environ.get(variable, "")
-    if value not in ("", "0", "1"):
-        raise InvalidRequest(f"{variable} is {value!r}. Set it to 1 or 0.")
-    return value == "1" if value else default

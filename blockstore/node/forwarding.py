@@ -13,13 +13,11 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 import trio
 
 from blockstore import config
-from blockstore.chunk.lateness import ALL_SILENT_SECONDS
-from blockstore.chunk.node_table import NodeTable
 from blockstore.codec.messages import AppendFragment, AppendStaged, Ok, StageSlice
 from blockstore.errors import BlockStoreError, ForwardingFailed, InvalidRequest
 from blockstore.ids import ChunkId, DiskId
@@ -28,13 +26,28 @@ from blockstore.node.server import WRITER_ROLES, FragmentServer
 from blockstore.node.staging import PartialPayload, StagedFragment, WaitingAppend
 from blockstore.runtime.buffers import BufferPool
 from blockstore.runtime.deadlines import Attempt
-from blockstore.runtime.interfaces import Clock, IncomingCall, Network, Payload, RpcResponse, bulk_address
+from blockstore.runtime.interfaces import (
+    Address,
+    Clock,
+    IncomingCall,
+    Network,
+    Payload,
+    RpcResponse,
+    bulk_address,
+)
 from blockstore.runtime.roles import authorize_call
 
 STAGING_SECONDS: Final = 30.0
 """A fragment's slices are discarded when none has arrived for this long, because the client may be gone."""
 STAGING_SHARE: Final = 4
 """Payloads take at most 1/STAGING_SHARE of the memory budget."""
+TARGET_SILENT_SECONDS: Final = 3 * config.MEMBER_LATE_SECONDS
+
+
+class DiskRoutes(Protocol):
+    def address_of_disk(self, disk: DiskId) -> Address | None: ...
+
+    def is_live(self, disk: DiskId) -> bool: ...
 
 
 class _AssembledCall:
@@ -51,7 +64,7 @@ class SliceForwarder:
         self,
         server: FragmentServer,
         network: Network,
-        nodes: NodeTable,
+        nodes: DiskRoutes,
         clock: Clock,
         pool: BufferPool,
         find_budget_bytes: Callable[[], int],
@@ -233,7 +246,7 @@ class SliceForwarder:
             raise ForwardingFailed(f"cannot forward to disks {message.targets}: the node of one is unknown")
         now, has_failed = self._clock.now(), False
         attempts = self._forwards[message] = {
-            disk: Attempt(now, math.inf, ALL_SILENT_SECONDS, config.STALL_SECONDS_MAX)
+            disk: Attempt(now, math.inf, TARGET_SILENT_SECONDS, config.STALL_SECONDS_MAX)
             for disk in message.targets
         }
 

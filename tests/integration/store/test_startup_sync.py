@@ -91,7 +91,11 @@ def test_small_store_syncs_each_file_and_directory(small, synced, event):
     else:
         os.truncate(small / "control" / CACHE, (small / "control" / CACHE).stat().st_size - 32)
     synced.clear()
-    paths = {small.parent, small, *(path for path in small.rglob("*") if path.name not in ("lock", CACHE))}
+    paths = {
+        small.parent,
+        small,
+        *(path for path in small.rglob("*") if path.name not in ("lock", "lanes.sock", CACHE)),
+    }
     with blockstore.open(small):
         assert paths - set(synced) == set()
     assert FILE_SYSTEM not in synced

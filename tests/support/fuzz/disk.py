@@ -6,7 +6,14 @@ import struct
 from array import array
 
 from blockstore.codec.checksum import crc32c
-from blockstore.codec.files import fence_file, fragment_file, generation_file, superblock, takeover_file
+from blockstore.codec.files import (
+    fence_file,
+    fragment_file,
+    generation_file,
+    superblock,
+    sync_cache,
+    takeover_file,
+)
 from blockstore.ids import ChunkId, DiskId, MiB, VolumeId
 from blockstore.node.disk.recovery import recover_state, scan_log
 from blockstore.node.scrub import ScrubRound, decode_round, encode_round
@@ -127,6 +134,13 @@ def _scrub() -> FuzzTarget:
     )
 
 
+def _sync_cache() -> FuzzTarget:
+    def reseal(data: bytearray) -> None:
+        data[12:16] = u32(crc32c(bytes(data[16:])))
+
+    return FuzzTarget(sync_cache.decode_sync_cache, [sync_cache.encode_sync_cache([(1, 2, 3, 4)])], reseal)
+
+
 def _age() -> FuzzTarget:
     def reseal(data: bytearray) -> None:
         if len(data) == generation_file.SIZE:
@@ -162,6 +176,7 @@ def _takeover_log() -> FuzzTarget:
 DISK_FILES = {
     "takeover-log": _takeover_log(),
     "age": _age(),
+    "sync-cache": _sync_cache(),
     "scrub": _scrub(),
     "superblock": _superblock(),
     "fragment-header": _fragment_header(),

@@ -76,7 +76,8 @@ PURE_MODULES = {
     "backup": "histories key_slots",
     "backup/archive": "names",
     "backup/object_history": "companions",
-    "chunk": "gathered hedging lateness node_table reader sealing stragglers striping watermark writer",
+    "chunk": "forwarding gathered hedging lateness node_table reader sealing stragglers striping "
+    "watermark writer",
     "client": "config_parser failover_polling",
     "client/reads": "batch_read location_cache",
     "codec": "*",
@@ -110,7 +111,7 @@ PURE_MODULES = {
         versions window
     """,
     "models": "*",
-    "node": "scrub throttle",
+    "node": "scrub staging throttle",
     "node/disk": "allocation fence fragment inventory latency recovery reserved_slots slots stats workspace",
     "objects/versions": "point_in_time",
     "placement": "*",
