@@ -78,6 +78,8 @@ class HeartbeatExchange:
         self.requested = RequestedVolumes()
         self._peer_clocks = PeerClocks(self._me)
         self._wire = BusWire()
+        self.on_idle_beat: Callable[[], None] = lambda: None
+        """Called instead of `build_report`, for the measurements that tolerate no gaps."""
         self._idle = idle
         self._news: object = None
         self._contents: dict[NodeId, Heartbeat] = {}  # the last heartbeat of each peer, without its times
@@ -251,6 +253,7 @@ class HeartbeatExchange:
             self._send_heartbeat()
             self._send_probes()
             self.repair_speed.update(0, self._clock.now())
+            self.on_idle_beat()
             return False
         self.link_watch.update(self.links(), self._clock.now(), self._clock.wall())
         if self._announcer.incarnation:
@@ -267,7 +270,9 @@ class HeartbeatExchange:
     def _find_situation(self) -> object:
         """Return the cheap facts that a report depends on, or None while the cluster needs attention."""
         replica, now = self._replica, self._clock.now()
-        if not (replica.leader and self._own_report) or self._own_report.silent:
+        if not replica.leader or (report := self._own_report) is None:
+            return None
+        if report.silent or report.impaired or report.unreachable or report.under_protected:
             return None
         live = self._live.live(now)
         if replica.leader == self._me and any(

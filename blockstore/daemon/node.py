@@ -63,7 +63,7 @@ from blockstore.daemon.metrics_endpoint import MetricsEndpoint
 from blockstore.daemon.peer_refresh import PeerRefresher
 from blockstore.daemon.port_probe import answer_probe, probe_data_ports
 from blockstore.daemon.reclaim import reclaim
-from blockstore.daemon.reports import build_node_report, build_vitals, find_dependents
+from blockstore.daemon.reports import build_node_report, build_vitals, find_dependents, poll_latencies
 from blockstore.daemon.setup.log_check import check_log
 from blockstore.daemon.setup.metadata_copies import MetadataCopier, restore_metadata_if_lost
 from blockstore.daemon.setup.node_directory import CONTROL, DiskLocation, NodeFile
@@ -281,6 +281,7 @@ class StorageNode:
             is_disk_synced=node_file.security == "embedded",  # See `sync_node_files`.
             copied_commit=self._copied_commit,
         )
+        self.control.heartbeats.on_idle_beat = partial(poll_latencies, self.control, self.disk_set, backend)
         self._copier = MetadataCopier(self.control, self._data_disks, backend.clock)
         self.guard = TaskGuard(backend.clock, self.control.event, node_file.node)
         self.admission_monitor = AdmissionMonitor(self.control, network, backend.clock, backend.fingerprint)

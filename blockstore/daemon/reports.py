@@ -37,9 +37,7 @@ def build_node_report(
         fragment_store.allocator.workspace.poll(backend.clock.now(), n_sharing.get(disk, 1))
     stats_by_disk = {disk: fragment_store.stats() for disk, fragment_store in disks.items()}
     peer_reports, now = control.heartbeats.heard(), backend.clock.now()
-    is_alone = len(control.views.disks()) < 2
-    for fragment_store in disks.values():
-        fragment_store.latency.poll(now, is_alone=is_alone)
+    poll_latencies(control, disk_set, backend)
     views, live = control.views, control.live_nodes()
     damaged = {disk: item.n_damaged for disk, item in stats_by_disk.items() if item.n_damaged}
     missing = (disk for disk in disk_set.missing if views.disk(disk) is not None)
@@ -88,6 +86,13 @@ def build_node_report(
         impaired=probes.impaired if level >= LEVEL_WITH_EVICTION else (),
         space=host.report_space(sizes) if level >= LEVEL_WITH_SPACE_USAGE else None,
     )
+
+
+def poll_latencies(control: ControlPlane, disk_set: DiskSet, backend: NodeBackend) -> None:
+    """Evaluate the disks' latencies. A gap of several heartbeats would count as a pause of the process."""
+    now, is_alone = backend.clock.now(), len(control.views.disks()) < 2
+    for fragment_store in disk_set.stores.values():
+        fragment_store.latency.poll(now, is_alone=is_alone)
 
 
 def _count_sharing(views: Views) -> dict[DiskId, int]:

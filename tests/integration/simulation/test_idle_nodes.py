@@ -40,3 +40,14 @@ def test_idle_leader_fails_over_when_the_lease_expires(phase):
         slow.cluster.node(volume.owner).machine.thaw()
 
     run(script)
+
+
+def test_slow_disk_of_an_idle_node_recovers():
+    async def script(slow):
+        [store] = slow.cluster.running[2].disks.values()
+        await trio.sleep(3)
+        store.latency._core.is_slow = True
+        await trio.sleep(16)
+        assert not store.latency.is_slow
+
+    run(script)
