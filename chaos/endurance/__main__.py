@@ -13,13 +13,12 @@ import shutil
 import signal
 import sys
 import tempfile
-import traceback
 from dataclasses import asdict, replace
 from pathlib import Path
 
 from chaos import network
 from chaos.endurance.profile import SHORT, EnduranceProfile
-from chaos.endurance.report import EnduranceReport
+from chaos.endurance.report import EnduranceReport, describe_failure
 from chaos.endurance.run import run_endurance
 from chaos.endurance.users.base import UserSettings
 from chaos.endurance.users.database import find_postgres
@@ -61,14 +60,6 @@ def _parse_options() -> tuple[int, EnduranceProfile, tuple[str, ...]]:
     return options.seed, profile, ("env", "PYTHONSAFEPATH=1", f"PYTHONPATH={tree}{os.pathsep}{tree / 'cli'}")
 
 
-def _describe(error: BaseException) -> list[str]:
-    if isinstance(error, BaseExceptionGroup):
-        return [text for member in error.exceptions for text in _describe(member)]
-    if isinstance(error, KeyboardInterrupt):
-        return ["The run was interrupted."]
-    return [(isinstance(error, AssertionError) and str(error)) or "".join(traceback.format_exception(error))]
-
-
 def main() -> int:
     seed, profile, source = _parse_options()
     if not network.is_inside():
@@ -82,7 +73,7 @@ def main() -> int:
         try:
             run_endurance(UserSettings(directory, seed, profile, source), report)
         except BaseException as error:
-            report.problems += _describe(error)
+            report.problems += describe_failure(error)
         report.has_ended = True
         report.write()
         for log in directory.glob("*.log"):

@@ -6,10 +6,24 @@ Version 1 throttles the I/O that the daemon starts, including its syncs, but not
 from __future__ import annotations
 
 import os
-from contextlib import ExitStack
+import signal
+import time
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 ROOT = Path("/sys/fs/cgroup")
+EXIT_SECONDS_MAX = 30.0
+
+
+def _remove_group(group: Path) -> None:
+    """Remove a host's cgroup. The jobs that its daemon has started may still be in it."""
+    deadline = time.monotonic() + EXIT_SECONDS_MAX
+    while (pids := (group / "cgroup.procs").read_text().split()) and time.monotonic() < deadline:
+        for pid in filter(None, map(int, pids)):
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        time.sleep(0.1)
+    group.rmdir()
 
 
 class HostLimits:
@@ -26,7 +40,7 @@ class HostLimits:
             self._memory, self._io = (ROOT / kind / own[kind][1:] / name for kind in ("memory", "blkio"))
         for group in {self._memory, self._io}:
             group.mkdir()
-            stack.callback(group.rmdir)
+            stack.callback(_remove_group, group)
         (self._memory / ("memory.max" if self._is_unified else "memory.limit_in_bytes")).write_text(
             str(memory_bytes)
         )

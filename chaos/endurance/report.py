@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+import traceback
 from dataclasses import asdict, dataclass, field
 from html import escape
 from pathlib import Path
@@ -100,3 +101,11 @@ class EnduranceReport:
             f'viewBox="-40 -16 {WIDTH + 70} {HEIGHT + 36}">{"".join(shapes)}'
             f'<polyline points="{points}"/></svg></figure>'
         )
+
+
+def describe_failure(error: BaseException) -> list[str]:
+    if isinstance(error, BaseExceptionGroup):
+        return [text for member in error.exceptions for text in describe_failure(member)]
+    if isinstance(error, KeyboardInterrupt):
+        return ["The run was interrupted."]
+    return [(isinstance(error, AssertionError) and str(error)) or "".join(traceback.format_exception(error))]

@@ -19,7 +19,7 @@ from blockstore_cli.dev import wait_until_settled
 from chaos.endurance.disruptions import Disruptions
 from chaos.endurance.gateways import create_volumes, start_gateways
 from chaos.endurance.growth import find_growth
-from chaos.endurance.report import EnduranceReport
+from chaos.endurance.report import EnduranceReport, describe_failure
 from chaos.endurance.sampler import SAMPLE_SECONDS, ResourceSampler
 from chaos.endurance.site import LOCATION, ModestCluster
 from chaos.endurance.users.backups import BackupUser
@@ -48,7 +48,7 @@ QUIET_BYTES_PER_SECOND = 256 * KiB
 
 
 def run_endurance(settings: UserSettings, report: EnduranceReport) -> None:
-    """Run the test in `settings.directory`. A violation that ends it early raises `AssertionError`."""
+    """Run the test in `settings.directory`, and add its violations to the report."""
     directory = settings.directory
     with ExitStack() as stack:
         site = stack.enter_context(ModestCluster(directory, settings.profile, settings.source))
@@ -66,6 +66,8 @@ def run_endurance(settings: UserSettings, report: EnduranceReport) -> None:
 
         try:
             trio.run(supervise)
+        except BaseException as error:  # An error of the cleanup would otherwise hide it.
+            report.problems += describe_failure(error)
         finally:
             for name, user in users.items():
                 report.totals[f"longest step of {name} (s)"] = user.counters.longest_seconds
