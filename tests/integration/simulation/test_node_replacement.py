@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from blockstore.codec.feature_level import LEVEL
 from blockstore.codec.messages import ReplaceNodes
+from blockstore.config import NODE_LEASE_SECONDS
 from blockstore.control.transactions.replacement import SILENT_SECONDS_MIN
 from blockstore.errors import LastCopy
 from blockstore.ids import GiB
@@ -20,7 +21,7 @@ async def lose_machine(case: SimScenario) -> ReplaceNodes:
     """Kill nodes 3 and 4, and return the request that replaces them."""
     await case.settled()
     kill(case, "c")
-    await trio.sleep(SILENT_SECONDS_MIN)
+    await trio.sleep(SILENT_SECONDS_MIN + 2 * NODE_LEASE_SECONDS)  # A peer vouches for them until it notices.
     at, request = ("10.0.0.3", 7440, 7441, "", "", b""), case.store._cluster.next_request()
     return ReplaceNodes(b"", *at, (), (GiB,), request, LEVEL, machine="c", replaces=(3, 4))
 
