@@ -126,7 +126,7 @@ def test_hibernating_volumes_even_out_unequal_nodes_and_report_the_rest() -> Non
     async def script(case: SimScenario) -> None:
         buckets = [await case.store.create_bucket(f"b{number}", timeout=20.0) for number in range(8)]
         n_values = await fill(case, buckets)
-        await add_disks(case, [DISK_BYTES // 2, DISK_BYTES, 2 * DISK_BYTES])
+        await add_disks(case, [DISK_BYTES * 3 // 4, DISK_BYTES, 2 * DISK_BYTES])
         await check_rest(case, "blocked")
         assert all(abs(old - new) < 0.1 for old, new in await utilizations(case))
         for number in range(n_values):
