@@ -5,6 +5,9 @@ Relations between them are asserted at import. A test that needs another value p
 
 from __future__ import annotations
 
+import os
+
+from blockstore.errors import InvalidRequest
 from blockstore.ids import KiB, MiB, TiB
 
 
@@ -450,3 +453,11 @@ REPLY_DELAY_SECONDS_MAX = 1.0
 """The assumed limit for the time in which a mount's reply takes effect in the kernel."""
 CACHE_LEASE_SECONDS = CACHE_TRUST_SECONDS + REPLY_DELAY_SECONDS_MAX
 """How long a silent mount may resolve an old name. This is part of the wire protocol."""
+
+
+def read_switch(variable: str, *, default: bool) -> bool:
+    """Return whether an environment variable is 1 or 0. Raise `InvalidRequest` for other values."""
+    value = os.environ.get(variable, "")
+    if value not in ("", "0", "1"):
+        raise InvalidRequest(f"{variable} is {value!r}. Set it to 1 or 0.")
+    return value == "1" if value else default

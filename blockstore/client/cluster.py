@@ -28,6 +28,7 @@ from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.feature_level import LEVEL_WITH_FORWARDING
 from blockstore.codec.messages import FetchView, View, VolumeView
 from blockstore.codec.wire.general_messages import Request, check_response
+from blockstore.config import read_switch
 from blockstore.errors import (
     BlockStoreError,
     ConnectionLost,
@@ -46,7 +47,6 @@ from blockstore.errors import (
 from blockstore.ids import NodeId, RequestId, SessionId
 from blockstore.runtime.deadlines import Attempt, AttemptTimeout, Deadline, deadline_after
 from blockstore.runtime.interfaces import Address, Caller, LocalFiles, describe_node
-from blockstore.runtime.machine.switches import read_switch
 
 A = TypeVar("A")
 T = TypeVar("T")

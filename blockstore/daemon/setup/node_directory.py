@@ -23,13 +23,13 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
+from blockstore.config import read_switch
 from blockstore.errors import InvalidRequest, NotAStore, UnknownFormat, of_store_file
 from blockstore.ids import DiskId, NodeId
 from blockstore.node.disk.slots_driver import FOLDER
 from blockstore.runtime.disk.directory_lock import LOCK_NAME
 from blockstore.runtime.file_creation import create_directories, create_temporary_file
 from blockstore.runtime.interfaces import Address, host_port
-from blockstore.runtime.machine.switches import read_switch
 
 VERSION = 1
 CONTROL = "control"
