@@ -25,7 +25,7 @@ from blockstore.control.transactions.disk_removal import MissingDisk, record_pre
 from blockstore.daemon.backends import NodeBackend
 from blockstore.daemon.default_memory import read_embedded_budget
 from blockstore.daemon.disks.replacement import replace_empty_disks
-from blockstore.daemon.disks.startup_sync import save_sync_cache, sync_node_files
+from blockstore.daemon.disks.startup_sync import clear_sync_cache, save_sync_cache, sync_node_files
 from blockstore.daemon.embedded_backend import EmbeddedBackend
 from blockstore.daemon.embedded_logging import silence_routine_warnings
 from blockstore.daemon.node import StartFlags, StorageNode, open_node
@@ -179,6 +179,7 @@ async def run_embedded(
             background = OwnedNursery()
             await background.open()
             if not read_only:
+                clear_sync_cache(first)
                 backups = BackupScheduler(node.control, backend.clock, str(first.path.absolute()), "")
                 background.start_soon(node.guard.wrap("backups", backups.run, BACKUP_DELAY_SECONDS))
                 archives = ArchiveScheduler(node.control, backend.clock, is_embedded=True)

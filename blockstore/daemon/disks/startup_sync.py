@@ -39,26 +39,30 @@ def _open_without_links(path: str, flags: int) -> int:
     return os.open(path, flags | os.O_NOFOLLOW, 0o666)
 
 
-def _take_sync_cache(directory: NodeDirectory) -> SyncCache:
-    """Read and empty the cache, so that a killed process leaves none. Its directory does not change."""
+def _read_sync_cache(directory: NodeDirectory) -> SyncCache:
     try:
-        with open(directory.control / CACHE, "r+b", opener=_open_without_links) as file:
+        with open(directory.control / CACHE, "rb", opener=_open_without_links) as file:
             content = file.read(_CACHE_BYTES_MAX)
-            file.truncate(0)
     except OSError:
         return SyncCache()
     return SyncCache(decode_sync_cache(content))
 
 
+def clear_sync_cache(directory: NodeDirectory) -> None:
+    """Empty the cache of an open store, so that a killed process leaves none. No directory changes."""
+    with suppress(OSError):
+        os.close(_open_without_links(str(directory.control / CACHE), os.O_WRONLY | os.O_TRUNC))
+
+
 def save_sync_cache(directory: NodeDirectory, cache: SyncCache) -> None:
     """Spare the next open the syncs of what stays unchanged. A failure only costs time."""
-    with suppress(OSError), open(directory.control / CACHE, "ab", opener=_open_without_links) as file:
+    with suppress(OSError), open(directory.control / CACHE, "wb", opener=_open_without_links) as file:
         file.write(encode_sync_cache(cache.durable))
 
 
 def sync_node_files(directory: NodeDirectory) -> SyncCache:
     """Make `node.json` and `control/` durable, which a killed process or a copy may have left unsynced."""
-    cache = _take_sync_cache(directory)
+    cache = _read_sync_cache(directory)
     try:
         listing = file_sync.read_listing(directory.control, _IGNORED)
         if listing is None or not file_sync.try_sync_files(
