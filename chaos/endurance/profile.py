@@ -50,6 +50,7 @@ class EnduranceProfile:
     disk_mib_per_second: int = 20
     memory_mib: int = 768  # It includes the page cache.
     turns: float = 3.0  # How many times the users must overwrite the live data.
+    pace_margin: float = 1.3  # They aim at this multiple, because faults and growth take part of the time.
     day_seconds: float = 150.0  # See `launcher.py`.
     fault_seconds: float = 120.0
 
@@ -65,6 +66,7 @@ SHORT = EnduranceProfile(
     disk_iops=1500,
     disk_mib_per_second=80,
     turns=0.25,
+    pace_margin=2.2,
     day_seconds=30,
     fault_seconds=30,
 )

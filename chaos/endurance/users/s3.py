@@ -17,7 +17,6 @@ from chaos.endurance.users.base import EnduranceUser, SeededValue, check
 MULTIPART = TransferConfig(multipart_threshold=5 * MiB, multipart_chunksize=5 * MiB)
 BULK_SIZES = ((KiB, 64 * KiB), (64 * KiB, MiB), (MiB, 5 * MiB), (5 * MiB, 12 * MiB))
 BULK_WEIGHTS = (8, 8, 3, 1)
-PACE_MARGIN = 1.3
 QUEUE_LENGTH = 200
 N_DOCUMENTS, N_VERSIONS = 20, 4
 LOG_DAYS_MAX = 6
@@ -99,7 +98,7 @@ class BulkUser(S3User):
             self.check_object(*rng.choice(list(self.objects.items())))
         while counters.live_bytes > goal_bytes:
             self.delete(rng.choice(list(self.objects)))
-        return float(value.size / goal_bytes * profile.seconds / (PACE_MARGIN * profile.turns))
+        return float(value.size / goal_bytes * profile.seconds / (profile.pace_margin * profile.turns))
 
 
 class QueueUser(S3User):
