@@ -135,6 +135,9 @@ STALL_CHECK_SECONDS = 0.25
 REJECTION_SECONDS_MAX = 0.5
 """The time that a rejected peer has to read the error."""
 
+STAGING_SECONDS = 30.0
+"""A member discards the slices of a chunk whose writer has been silent for this long."""
+
 FORWARDING_MEMBERS_MAX = 8
 """The most members that exchange the slices of an append. Their messages grow with the square."""
 

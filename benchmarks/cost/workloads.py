@@ -64,7 +64,10 @@ async def count_blocks(
     await count(
         f"{route} device write {label}", n_operations, lambda number: device.write(number * size, value)
     )
-    await count(f"{route} device read {label}", n_operations, lambda number: device.read(number * size, size))
+    stride = 0 if size >= MiB else size  # Large reads must find a warm page cache, as in `count_objects`.
+    await count(
+        f"{route} device read {label}", n_operations, lambda number: device.read(number * stride, size)
+    )
 
 
 async def count_volumes(store: aio.Store, route: str, policy: str) -> None:

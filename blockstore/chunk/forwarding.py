@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from blockstore import config
 from blockstore.chunk.gathered import cut_parts
 from blockstore.chunk.lateness import LAG_FACTOR, Member, MemberLateness
 from blockstore.chunk.node_table import NodeTable
@@ -102,6 +103,7 @@ class ForwardedChunk:
         )
         """The acknowledgments of each stage, in which every append has the length 1."""
         self._appends = deque[_Append]()
+        self._keepalive_at = -math.inf
         self.has_lost_responses = False
         """Set when a write is interrupted. The stages of its appends are unknown from then on."""
 
@@ -171,6 +173,14 @@ class ForwardedChunk:
             self._core.on_moved(
                 max(self._delivery.moved_at, self._exchange.moved_at), self._appends[0].offset
             )
+
+    def take_keepalives(self, now: float) -> list[StageSlice]:
+        """Return the empty slices that are due, with which members keep waiting for slow ones."""
+        core, interval = self._core, config.STAGING_SECONDS / 6
+        if not self._appends or now < max(self._keepalive_at, self._appends[0].posted + interval):
+            return []
+        self._keepalive_at = now + interval
+        return [StageSlice(disk, core.chunk, 0, 0, 0, (), core.token) for disk in self.disks]
 
     def find_undelivered(self, now: float) -> list[Member]:
         """Return the members that are too slow to receive their shares."""

@@ -15,7 +15,7 @@ import logging
 import math
 import random
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 
 from blockstore.backoff import backoff_delay
@@ -23,13 +23,17 @@ from blockstore.chunk.forwarding import ForwardedChunk, ForwardingPolicy, SliceC
 from blockstore.chunk.gathered import GatheredValue, ValueView
 from blockstore.chunk.lateness import MemberLateness
 from blockstore.chunk.node_table import NodeTable
-from blockstore.chunk.striping import data_shards, next_append, piece_bytes_max, unit_of
+from blockstore.chunk.pieces import ParityPool, encode_stripe, replicated_extents, split_parts
+from blockstore.chunk.striping import next_append, piece_bytes_max, unit_of
 from blockstore.chunk.watermark import ChunkWatermark
 from blockstore.chunk.writer import ChunkWriter
-from blockstore.codec.checksum import crc32c
-from blockstore.codec.erasure import erasure_code
 from blockstore.codec.messages import AppendFragment, AppendStaged, Extent, FragmentAppended, Granted
-from blockstore.config import KEEPALIVE_SECONDS, MEMBER_LATE_SECONDS, SHARD_ALIGN_BYTES, SHARD_UNIT_BYTES
+from blockstore.config import (
+    KEEPALIVE_SECONDS,
+    MEMBER_LATE_SECONDS,
+    SHARD_ALIGN_BYTES,
+    STAGING_SECONDS,
+)
 from blockstore.errors import (
     BlockStoreError,
     Busy,
@@ -98,7 +102,6 @@ _OVERLOAD_PAUSE_SECONDS_MAX = 3.0
 """The limit once `FAILURES_MAX` chunks have ended early, because each new chunk adds load."""
 _GRACE_SECONDS = 0.05
 """Extra time to collect responses that arrived while this process was paused."""
-_SPARE_SHARDS_MAX = 16
 _CHUNK_ENDED = (FragmentSealed, FragmentFull, OffsetMismatch)
 
 
@@ -186,7 +189,7 @@ class DataWriter:
         self._keepalive, self._keepalive_at = keepalive, math.inf
         self._lateness = MemberLateness(nodes.distance)
         self.window = SendWindow(caller, BYTES_IN_FLIGHT_MIN, BYTES_IN_FLIGHT_MAX)
-        self._spare_shards: list[bytearray] = []
+        self._parity = ParityPool()
         self._used_by_writes: dict[int, set[ChunkId]] = {}
         self._n_writes = 0
         self.watermark = ChunkWatermark()
@@ -463,7 +466,7 @@ class DataWriter:
         restart(deadline, now)
         self.window.on_completed(piece.n_bytes, now - piece.posted)
         self._release(chunk, piece)
-        self._recycle_shards(piece.parity)
+        self._parity.recycle(piece.parity)
         if chunk.is_provisional:
             seconds = self._lateness.find_latency([disk for _, disk in chunk.core.members])
             if seconds > SHRINK_SECONDS:
@@ -520,19 +523,14 @@ class DataWriter:
         parity: list[bytearray] = []
         payloads: list[tuple[Buffer, ...]]
         if k == 1:
-            parts = _split(view, start, length, n_parts)
-            extents, crc = _replicated_extents(core.chunk, offset, parts)
+            parts = split_parts(view, start, length, n_parts)
+            extents, crc = replicated_extents(core.chunk, offset, parts)
             payloads, crcs = [parts] * (k + m), [crc] * (k + m)
         else:
-            parts = _split(view, start, length, k if is_in_parts else 1)
-            shards: list[Buffer] = list(parts) if is_in_parts else data_shards(parts[0], k, unit)
-            parity = erasure_code(k, m).encode(shards, self._take_shards(unit, m))
-            shards += parity
-            payloads, crcs = [(shard,) for shard in shards], [crc32c(shard) for shard in shards]
-            if is_in_parts:
-                extents = [Extent(core.chunk, offset, unit, unit, crcs[shard], shard) for shard in range(k)]
-            else:
-                extents = [Extent(core.chunk, offset, length, unit, crc32c(parts[0]))]
+            parts = split_parts(view, start, length, k if is_in_parts else 1)
+            parity = self._parity.take(unit, m)
+            extents, shards, crcs = encode_stripe(core.chunk, offset, parts, k, unit, parity)
+            payloads = [(shard,) for shard in shards]
         posted = _Piece(extents, length, start + length, offset + unit, now, parity)
         # There must be no await between `reserve` and queuing the last member's append.
         forwarded = chunk.forwarded
@@ -579,6 +577,9 @@ class DataWriter:
             return
         if chunk.forwarded is not None:
             chunk.forwarded.share_progress()
+            for keepalive in chunk.forwarded.take_keepalives(now):
+                if address := self._nodes.address_of_disk(keepalive.disk):  # The bulk connection has a queue.
+                    flight.start((None, 0, 0), address, keepalive, (), now + STAGING_SECONDS)
         now, moved_at = self._caller.now(), chunk.core.moved_at
         self.window.moved_at = max(self.window.moved_at, moved_at)
         exclude(deadline, oldest.posted, moved_at)
@@ -607,6 +608,8 @@ class DataWriter:
     def _on_response(self, chunk: _Chunk, tag: Any, outcome: RpcResponse | BlockStoreError) -> None:
         """Record a member's acknowledgement of an append, or its failure."""
         piece, shard_index, disk = tag
+        if piece is None:  # A keepalive shows neither progress nor a failure of an append.
+            return
         if isinstance(outcome, RpcResponse):
             outcome.payload.release()
             if chunk.forwarded is not None and isinstance(piece, SliceCall):
@@ -625,38 +628,6 @@ class DataWriter:
 
     def _timeout_error(self, view: ValueView, position: int, detail: str = "") -> DeadlineExceeded:
         return DeadlineExceeded(f"The write timed out after {position} of {view.nbytes} bytes.{detail}")
-
-    # --- parity buffer pool: allocating fresh memory costs more than computing the parity
-
-    def _take_shards(self, unit: int, m: int) -> list[bytearray]:
-        """Return `m` buffers of `unit` bytes, reusing spare ones if they have the standard size."""
-        if unit != SHARD_UNIT_BYTES:
-            return [bytearray(unit) for _ in range(m)]
-        spare = self._spare_shards
-        return [spare.pop() if spare else bytearray(unit) for _ in range(m)]
-
-    def _recycle_shards(self, parity: list[bytearray]) -> None:
-        """Return parity buffers to the pool once every member has stored them and no connection uses them."""
-        if parity and len(parity[0]) == SHARD_UNIT_BYTES and len(self._spare_shards) < _SPARE_SHARDS_MAX:
-            self._spare_shards += parity
-
-
-def _split(view: ValueView, start: int, length: int, n_parts: int) -> tuple[memoryview, ...]:
-    """Return `length` bytes from `start` as `n_parts` views of equal length."""
-    part_bytes = length // n_parts
-    return tuple(view[at : at + part_bytes] for at in range(start, start + length, part_bytes))
-
-
-def _replicated_extents(chunk: ChunkId, offset: int, parts: Sequence[memoryview]) -> tuple[list[Extent], int]:
-    """Return an extent for each part of an append at `offset`, and the checksum of the whole append."""
-    extents: list[Extent] = []
-    append_crc = 0
-    for part in parts:
-        crc = crc32c(part)
-        append_crc = crc32c(part, append_crc) if extents else crc
-        extents.append(Extent(chunk, offset, part.nbytes, part.nbytes, crc))
-        offset += part.nbytes
-    return extents, append_crc
 
 
 def _is_transient(error: BlockStoreError) -> bool:

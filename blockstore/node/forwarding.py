@@ -37,8 +37,6 @@ from blockstore.runtime.interfaces import (
 )
 from blockstore.runtime.roles import authorize_call
 
-STAGING_SECONDS: Final = 30.0
-"""A fragment's slices are discarded when none has arrived for this long, because the client may be gone."""
 STAGING_SHARE: Final = 4
 """Payloads take at most 1/STAGING_SHARE of the memory budget."""
 TARGET_SILENT_SECONDS: Final = 3 * config.MEMBER_LATE_SECONDS
@@ -125,9 +123,9 @@ class SliceForwarder:
         while True:
             await self._has_fragments.wait()
             while self._fragments:
-                await self._clock.sleep_until(self._clock.now() + STAGING_SECONDS / 6)
+                await self._clock.sleep_until(self._clock.now() + config.STAGING_SECONDS / 6)
                 for key, fragment in list(self._fragments.items()):
-                    if self._clock.now() - fragment.active_at > STAGING_SECONDS:
+                    if self._clock.now() - fragment.active_at > config.STAGING_SECONDS:
                         del self._fragments[key]
                         fragment.fail(ForwardingFailed("the slices of a forwarded append did not arrive"))
                         self._hold(fragment, -fragment.held_bytes)  # A hung disk never returns its payloads.
@@ -167,6 +165,8 @@ class SliceForwarder:
             if message.targets:
                 self._forward(call, message)
                 return
+        elif waiting := self._fragments.get((message.disk, message.chunk)):
+            waiting.active_at = self._clock.now()
         call.payload.release()
         call.respond(Ok())
 

@@ -41,7 +41,7 @@ class StageSlice(Request[Ok], frozen=True, tag=281):
     """A part of an append's payload. The response is sent once this disk's node and the targets' have it.
 
     A slice is only in memory. It reaches a disk through `AppendStaged`. An empty one serves as a receipt for
-    the requests before it.
+    the requests before it, and as a keepalive for the chunk's slices.
     """
 
     disk: DiskId

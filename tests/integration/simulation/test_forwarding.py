@@ -107,7 +107,7 @@ def test_put_survives_a_fault_of_each_member(monkeypatch, fault, victim):
 
 def test_writers_beyond_the_memory_limit_send_directly_for_a_while(monkeypatch):
     monkeypatch.setattr("blockstore.config.RECEIVED_BYTES_MAX", 2 * MiB)
-    monkeypatch.setattr("blockstore.node.forwarding.STAGING_SECONDS", 1.0)
+    monkeypatch.setattr("blockstore.config.STAGING_SECONDS", 1.0)
     monkeypatch.setattr("blockstore.chunk.forwarding.DIRECT_SECONDS_MIN", 3.0)
 
     async def script(slow):
@@ -121,8 +121,18 @@ def test_writers_beyond_the_memory_limit_send_directly_for_a_while(monkeypatch):
     run(script)
 
 
+def test_members_wait_for_slices_that_arrive_slowly(monkeypatch):
+    monkeypatch.setattr("blockstore.config.STAGING_SECONDS", 2.0)
+
+    async def script(slow):
+        slow.limit(client_mbit=1)  # The first slices take 8 s.
+        assert await count_copies(slow, DATA[:MiB]) < LARGE_COST_MAX
+
+    run(script)
+
+
 def test_put_whose_slices_expire_is_sent_directly(monkeypatch):
-    monkeypatch.setattr("blockstore.node.forwarding.STAGING_SECONDS", 0.3)
+    monkeypatch.setattr("blockstore.config.STAGING_SECONDS", 0.3)
 
     async def script(slow):
         slow.limit(client_mbit=10)
@@ -167,7 +177,7 @@ def test_cancelled_put_does_not_fail_the_one_behind_it():
 
 
 def test_every_member_checks_the_request_itself(monkeypatch):
-    monkeypatch.setattr("blockstore.node.forwarding.STAGING_SECONDS", 1.0)
+    monkeypatch.setattr("blockstore.config.STAGING_SECONDS", 1.0)
     data = DATA[: 8 * KiB]
 
     async def script(slow):
