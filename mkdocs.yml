@@ -104,6 +104,8 @@ nav:
       - reference/cli.md
       - reference/commands.md
       - reference/configuration.md
+      - reference/policies.md
+      - reference/mounts.md
       - reference/s3.md
       - reference/limits.md
       - reference/health.md
