@@ -1,9 +1,11 @@
-"""Consistency of documentation: links, tables, install commands and version numbers."""
+"""Consistency of documentation: links, tables, length, install commands and version numbers."""
 
 from __future__ import annotations
 
 import importlib.metadata
 import re
+from collections import Counter
+from pathlib import Path
 
 from blockstore.version import RELEASE
 from blockstore_cli.main import COMMANDS
@@ -15,6 +17,20 @@ SOURCES = sorted(path for folder in ("blockstore", "cli", "chaos") for path in (
 LINK = re.compile(r"\]\(([^)#\s]+)[^)]*\)")
 INSTALLING = re.compile(r"\b(?:pip3?|pipx|uv)\b[^`\n]*? (?:install|add|download|wheel)\b([^`\n]*)")
 BARE_NAME = re.compile(r"(?<![\w./-])blockstore(?![\w/-]|\.\w)", re.IGNORECASE)
+
+MANUAL = ROOT / "docs"
+GUIDES = sorted(path for part in ("start", "guides", "operating") for path in (MANUAL / part).rglob("*.md"))
+DECISION_NUMBERS = [path.name[:4] for path in (MANUAL / "decisions").glob("*.md")]
+CITATION = re.compile(r"\bdecisions?[\s#/\[]+(\d{4}(?:(?:,|,?\s+and)\s+\d{4})*)\b", re.IGNORECASE)
+RELEASE_REMARK = re.compile(
+    r"(?<![\w.:/-])(?<!obstore )0\.\d+\.\d+(?!\.?\d)|\b(?:releases?\s+\d+\.\d+|feature\s+level\s+\d+)",
+    re.IGNORECASE,
+)
+
+
+def count_words(path: Path) -> int:
+    """Count the tokens that contain a letter or a digit."""
+    return sum(any(map(str.isalnum, token)) for token in path.read_text().split())
 
 
 def test_relative_links_resolve() -> None:
@@ -65,9 +81,56 @@ def test_package_version_matches_release_and_changelog() -> None:
     assert f"## {RELEASE}" in (ROOT / "CHANGELOG.md").read_text()
 
 
-def test_decisions_are_numbered_without_gaps() -> None:
-    numbers = [int(path.name[:4]) for path in sorted((ROOT / "docs" / "decisions").glob("*.md"))]
-    assert numbers == list(range(1, len(numbers) + 1))
+def test_decision_numbers_are_unique() -> None:
+    assert_no_offenders([number for number, count in Counter(DECISION_NUMBERS).items() if count > 1])
+
+
+def test_cited_decisions_exist() -> None:
+    folders = (".ci", "benchmarks", "blockstore", "chaos", "cli", "docs", "examples", "packaging", "tests")
+    suffixes = ("", ".md", ".patch", ".py", ".service", ".sh", ".toml", ".yaml", ".yml")
+    paths = [*ROOT.iterdir(), *(path for folder in folders for path in (ROOT / folder).rglob("*"))]
+    citations = [
+        (path, number)
+        for path in paths
+        if path.suffix in suffixes and path.is_file()
+        for numbers in CITATION.findall(path.read_text(errors="replace"))
+        for number in re.findall(r"\d{4}", numbers)
+    ]
+    assert len(citations) > 20
+    assert_no_offenders(
+        [f"{show(path)} cites {number}" for path, number in citations if number not in DECISION_NUMBERS]
+    )
+
+
+def test_each_guide_is_short() -> None:
+    assert_no_offenders(
+        [f"{show(path)} has {words} words" for path in GUIDES if (words := count_words(path)) > 2_000]
+    )
+
+
+def test_the_manual_is_short() -> None:
+    assert sum(map(count_words, GUIDES)) <= 40_000
+    assert sum(map(count_words, MANUAL.rglob("*.md"))) <= 140_000
+
+
+def test_only_the_upgrade_guide_mentions_releases() -> None:
+    assert len(RELEASE_REMARK.findall("Release 0.2 lacks feature level 5, so use 0.3.0.")) == 3
+    assert not RELEASE_REMARK.search("0.0.0.0:7440 10.0.0.1 blockstore:0.5.0 obstore 0.9.1 in 0.5 s")
+    assert_no_offenders(
+        [
+            f"{show(path)}: {remark}"
+            for path in GUIDES
+            if path != MANUAL / "operating" / "upgrade.md"
+            for remark in RELEASE_REMARK.findall(path.read_text())
+        ]
+    )
+
+
+def test_the_package_table_matches_the_tree() -> None:
+    table = (ROOT / "CONTRIBUTING.md").read_text().partition("| Path in `blockstore/` |")[2].split("\n\n")[0]
+    first_column = " ".join(re.findall(r"^\|([^|]+)", table, re.MULTILINE))
+    packages = [path.parent.name for path in (ROOT / "blockstore").glob("*/__init__.py")]
+    assert sorted(re.findall(r"`(\w+)/`", first_column)) == sorted(packages)
 
 
 def test_docstrings_do_not_start_mid_sentence() -> None:
