@@ -25,13 +25,20 @@ INTRODUCTION = """\
 
 <!-- Generated from the help texts by docs/generate_commands.py. Do not edit. -->
 
-This page lists every command, with the same text as `blockstore COMMAND --help`.
+This page lists every command and option. A shared option links to its description.
+`blockstore COMMAND --help` prints the complete text of one command, with an example.
 [Command line](cli.md) describes store selection, addresses, value formats, exit codes and JSON fields.
 
 ## Global options
 
 These options can appear before or after the command name. Commands that do not open a store accept only
 `--json`. `blockstore --version` prints the version."""
+
+_REPEATED_CHARACTERS_MAX = 150
+"""Up to this length, a paragraph is quicker to read again than to look up."""
+
+_SINGLE_EXAMPLE = re.compile(r"```text\n.*\n```")
+"""A command's only example mostly repeats its usage line. Several examples show its different forms."""
 
 _CODE_OR_MARKUP = re.compile(r"`[^`]*`|(?<![\w-])--[a-z][a-z0-9-]*|[*<\[\\]")
 
@@ -49,17 +56,22 @@ def walk(command: click.Command, path: str) -> Iterator[tuple[str, click.Command
 
 def render_page() -> str:
     blocks = [INTRODUCTION, "\n".join(map(_render_option, GLOBAL_OPTIONS))]
+    first_uses: dict[str, str] = {}
     for topic, names in TOPICS.items():
         blocks.append(f"## {topic}")
         for name in names:
             top_level = root.get_command(click.Context(root), name)
             assert top_level is not None
             for path, command in walk(top_level, name):
-                blocks += _render_command(path, command)
+                blocks += _render_command(path, command, first_uses)
     return "\n\n".join(filter(None, blocks)) + "\n"
 
 
-def _render_command(path: str, command: click.Command) -> list[str]:
+def _render_command(path: str, command: click.Command, first_uses: dict[str, str]) -> list[str]:
+    """Return a command's blocks, with links in place of text that an earlier command has.
+
+    `first_uses` maps each rendered paragraph and option to its first command, and is updated.
+    """
     global_flags = [option.opts for option in GLOBAL_OPTIONS]
     options = [
         option
@@ -68,17 +80,37 @@ def _render_command(path: str, command: click.Command) -> list[str]:
         and not option.hidden
         and (option.expose_value or option.opts not in global_flags)
     ]
-    usage = ["blockstore", path, *(["[OPTIONS]"] if options else [])]
-    usage += [_format_argument(param) for param in command.params if isinstance(param, click.Argument)]
-    if isinstance(command, click.Group):
-        usage.append("COMMAND")
-    return [
-        f"{'####' if ' ' in path else '###'} {path}",
-        f"`{' '.join(filter(None, usage))}`",
-        *_render_text(command.help),
-        "\n".join(map(_render_option, options)),
-        *_render_text(command.epilog),
-    ]
+    arguments = [_format_argument(param) for param in command.params if isinstance(param, click.Argument)]
+    summary, *details = _render_text(command.help)
+    blocks = [f"{'####' if ' ' in path else '###'} {path}"]
+    if any(arguments):
+        blocks.append(f"`{' '.join(filter(None, [path, *arguments]))}`")
+    blocks.append(summary)
+    for paragraph in details:
+        first = first_uses.setdefault(paragraph, path)
+        is_linked = first != path and len(paragraph) > _REPEATED_CHARACTERS_MAX
+        blocks.append(f"See {_format_link(first, first)} for details." if is_linked else paragraph)
+    blocks.append(_render_options(path, options, first_uses))
+    return blocks + [block for block in _render_text(command.epilog) if not _SINGLE_EXAMPLE.fullmatch(block)]
+
+
+def _render_options(path: str, options: list[click.Option], first_uses: dict[str, str]) -> str:
+    items: list[str] = []
+    links: list[str] = []
+    for option in options:
+        item = _render_option(option)
+        first = first_uses.setdefault(item, path)
+        if first == path or option.required:
+            items.append(item)
+        else:
+            links.append(_format_link(", ".join(option.opts + option.secondary_opts), first))
+    if links:
+        items.append(f"- {', '.join(links)}")
+    return "\n".join(items)
+
+
+def _format_link(label: str, path: str) -> str:
+    return f"[`{label}`](#{path.replace(' ', '-')})"
 
 
 def _render_text(text: str | None) -> Iterator[str]:
