@@ -17,6 +17,7 @@ expires, the call raises `Unavailable`, and a write may or may not have happened
 from __future__ import annotations
 
 import importlib
+import sys
 from typing import TYPE_CHECKING
 
 from blockstore.compat import install_finder as _install_finder
@@ -101,6 +102,12 @@ if TYPE_CHECKING:
     )
     from blockstore.objects.object_file import ObjectReader, ObjectWriter
     from blockstore.runtime.machine.malloc_tuning import keep_freed_memory
+
+if sys.platform == "win32":
+    raise ImportError(
+        "blockstore does not run on Windows, so use it in WSL 2, or reach a cluster through S3 or SMB.",
+        name=__name__,
+    )
 
 _install_finder()
 

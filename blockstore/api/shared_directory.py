@@ -25,8 +25,9 @@ from blockstore.runtime.disk.directory_lock import DirectoryLock, find_holder, i
 from blockstore.runtime.file_creation import create_directory
 from blockstore.runtime.interfaces import Address
 from blockstore.runtime.machine.fork_safety import cancel_close_on_fork, close_socket_on_fork, no_forks
+from blockstore.runtime.machine.portability import peer_process
 from blockstore.runtime.net.peer_identity import HelloExchange
-from blockstore.runtime.net.sockets import connect_trusted_unix, peer_process
+from blockstore.runtime.net.sockets import connect_trusted_unix
 from blockstore.version import RELEASE
 
 POLL_SECONDS_MIN, POLL_SECONDS_MAX = 0.005, 0.05

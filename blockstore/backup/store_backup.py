@@ -47,6 +47,7 @@ from blockstore.codec.messages import (
 )
 from blockstore.errors import BlockStoreError, ConnectionLost, Corrupt, InvalidRequest, NotFound
 from blockstore.ids import VolumeId
+from blockstore.runtime.machine.portability import read_affinity, set_affinity
 from blockstore.s3_client.store import BucketStore
 from blockstore.schedules.retention import Rules, remaining
 
@@ -85,25 +86,17 @@ def reserve_cpu_for_clients(store: BackupSource) -> Iterator[None]:
     Busy threads delay clients regardless of their priority. No CPU is reserved if this process hosts the
     store itself, because the store then usually has no other clients.
     """
-    processors = os.sched_getaffinity(0)
+    processors = read_affinity()
     bridge = bridge_of(store)
     is_alone = isinstance(bridge, SharedBridge) and bridge.has_node
-    if is_alone or len(processors) == 1:
+    if is_alone or len(processors) <= 1:
         yield
         return
-    _set_affinity(processors - {min(processors)})
+    set_affinity(processors - {min(processors)})
     try:
         yield
     finally:
-        _set_affinity(processors)
-
-
-def _set_affinity(cpus: Collection[int]) -> None:
-    """Restrict all current and future threads of this process to `cpus`."""
-    with suppress(OSError):  # the backup works without CPU affinity
-        for thread in os.listdir("/proc/self/task"):
-            with suppress(ProcessLookupError):  # the thread has exited
-                os.sched_setaffinity(int(thread), cpus)
+        set_affinity(processors)
 
 
 def back_up(

@@ -43,7 +43,7 @@ from blockstore.runtime.machine.file_systems import warn_if_unreliable
 from blockstore.runtime.machine.ip_address import detect_ip_address
 from blockstore.runtime.machine.malloc_tuning import keep_freed_memory
 from blockstore.runtime.machine.memory_sharing import MemoryClaim
-from blockstore.runtime.machine.process_metrics import read_resident_bytes
+from blockstore.runtime.machine.portability import read_resident_bytes
 from blockstore.runtime.machine.service import (
     configure_logging,
     notify_systemd,

@@ -14,6 +14,7 @@ from typing import BinaryIO
 
 from blockstore.client.stable_file import read_file_stamp
 from blockstore.ids import MiB
+from blockstore.runtime.machine.portability import CAN_SKIP_HOLES
 
 PIECE_BYTES = 8 * MiB
 _ZEROS = bytes(MiB)
@@ -51,6 +52,9 @@ def copy_data(
 
 def _ranges_with_data(descriptor: int, size: int) -> Iterator[tuple[int, int]]:
     """Yield the file's data ranges, or the entire file if the file system cannot report holes."""
+    if not CAN_SKIP_HOLES:
+        yield 0, size
+        return
     at = 0
     while at < size:
         position = os.lseek(descriptor, 0, os.SEEK_CUR)

@@ -8,11 +8,11 @@ requires the page alignment.
 from __future__ import annotations
 
 import mmap
-from contextlib import suppress
 from functools import partial
 
 from blockstore.config import BUFFER_POOL_BYTES_MAX
 from blockstore.runtime.interfaces import Payload
+from blockstore.runtime.machine.portability import prefer_huge_pages
 
 
 class BufferPool:
@@ -36,8 +36,7 @@ class BufferPool:
             # MAP_PRIVATE keeps a forked child from reading or overwriting what is received here later.
             buffer = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
             if size >= _HUGE_PAGE_BYTES:  # Copies and checksums then miss the TLB less often.
-                with suppress(AttributeError, OSError):  # The system has no transparent huge pages.
-                    buffer.madvise(mmap.MADV_HUGEPAGE)
+                prefer_huge_pages(buffer)
         return Payload(memoryview(buffer)[:length], partial(self._recycle, size, buffer))
 
     def trim(self) -> bool:

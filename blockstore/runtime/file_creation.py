@@ -19,6 +19,8 @@ from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from blockstore.runtime.machine.portability import sync_file
+
 StrPath = str | os.PathLike[str]
 
 _SEARCH = getattr(os, "O_PATH", os.O_RDONLY)  # a directory can be writable without being readable
@@ -90,7 +92,7 @@ def _create_directory(path: StrPath, mode: int) -> None:
             folder = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
             try:
                 _chown_to_parent(folder, parent)
-                os.fsync(folder)
+                sync_file(folder)
             finally:
                 os.close(folder)
 
@@ -108,7 +110,7 @@ def chown_directory(path: StrPath, like: StrPath) -> None:
         folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC | follow)
         try:
             os.fchown(folder, owner.st_uid, owner.st_gid)
-            os.fsync(folder)
+            sync_file(folder)
         finally:
             os.close(folder)
 

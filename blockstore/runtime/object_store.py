@@ -25,6 +25,7 @@ from blockstore.errors import (
 from blockstore.ids import MiB
 from blockstore.runtime.file_creation import create_directories, create_file
 from blockstore.runtime.interfaces import Buffer
+from blockstore.runtime.machine.portability import sync_data, sync_file
 
 TEMPORARY_PREFIX = ".part-"
 """The name prefix of temporary files."""
@@ -98,7 +99,7 @@ class DirectoryStore:
             try:
                 try:
                     _write(file, parts)
-                    os.fsync(file)
+                    sync_file(file)
                 finally:
                     os.close(file)
                 is_new = _publish(part, path)
@@ -200,7 +201,7 @@ def _write(file: int, parts: Sequence[Buffer]) -> None:
             n_bytes = os.write(file, view[: SYNC_INTERVAL_BYTES - n_unsynced])
             view, n_unsynced = view[n_bytes:], n_unsynced + n_bytes
             if n_unsynced == SYNC_INTERVAL_BYTES:
-                os.fdatasync(file)
+                sync_data(file)
                 n_unsynced = 0
 
 
@@ -223,7 +224,7 @@ def _sync_folder(folder: Path) -> None:
     """Sync a directory, if the file system supports that."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(descriptor)
+        sync_file(descriptor)
     except OSError as error:
         if error.errno != errno.EINVAL:  # the file system cannot sync directories
             raise

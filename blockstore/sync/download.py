@@ -25,6 +25,7 @@ from typing import NamedTuple, Protocol
 from blockstore.client.stable_file import READ_ATTEMPTS_MAX
 from blockstore.devices.sparse_file import copy_from_tree
 from blockstore.errors import BlockStoreError, Corrupt, FileChanged, NotFound
+from blockstore.runtime.machine.portability import get_xattr, set_xattr
 from blockstore.sync.entry_filter import EntryFilter
 from blockstore.sync.file_permissions import open_private, read_stale_acls, remove_stale_acls
 from blockstore.sync.filter_rules import INCLUDE_ALL, PathFilter
@@ -382,7 +383,7 @@ def _has_attributes(path: str, expected: os.stat_result, xattrs: Mapping[str, by
     try:
         if read_stale_acls(path, xattrs):
             return False
-        return all(os.getxattr(path, name, follow_symlinks=False) == value for name, value in xattrs.items())
+        return all(get_xattr(path, name) == value for name, value in xattrs.items())
     except OSError:
         return False
 
@@ -469,6 +470,8 @@ def copy_file_out(
             os.symlink(tree.readlink(path), temp_path)
         elif stat.S_ISREG(status.st_mode):
             status = _download_content(tree, path, temp_path, status, advance)
+        elif stat.S_ISFIFO(status.st_mode):
+            os.mkfifo(temp_path, stat.S_IMODE(status.st_mode))
         else:
             os.mknod(temp_path, status.st_mode, status.st_rdev)
         download_attributes(tree, path, temp_path, status, on_left_out)
@@ -549,9 +552,7 @@ def set_local_attributes(
         mode &= ~(stat.S_ISUID | stat.S_ISGID)  # The copy has another owner, so these bits are unsafe.
     setters.append(("ACL", partial(remove_stale_acls, target, xattrs)))
     for name, value in xattrs.items():
-        setters.append(
-            (f"attribute {name}", partial(os.setxattr, target, name, value, follow_symlinks=follow))
-        )
+        setters.append((f"attribute {name}", partial(set_xattr, target, name, value)))
     if not stat.S_ISLNK(status.st_mode):
         setters.append(("mode", lambda: os.chmod(target, mode)))
     times = status.st_atime_ns, status.st_mtime_ns

@@ -5,12 +5,12 @@ from __future__ import annotations
 import errno
 import os
 import stat
-import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
 from blockstore.models.tree_acls import ACCESS_ACL, ACL_NAMES
+from blockstore.runtime.machine.portability import get_xattr, list_xattrs, remove_xattr, set_xattr
 
 
 def stat_regular_file(name: str, folder_fd: int) -> os.stat_result | None:
@@ -34,11 +34,11 @@ def inherit_permissions(descriptor: int, path: Path, replaced: os.stat_result) -
     mode = replaced.st_mode & 0o777
     if os.fstat(descriptor).st_gid != replaced.st_gid:
         mode &= ~stat.S_IRWXG
-    elif sys.platform == "linux":
+    else:
         with suppress(OSError):  # The directory's default ACL may name other users.
-            os.removexattr(descriptor, ACCESS_ACL)
+            remove_xattr(descriptor, ACCESS_ACL)
         with suppress(OSError):  # Most files have no ACL.
-            os.setxattr(descriptor, ACCESS_ACL, os.getxattr(path, ACCESS_ACL, follow_symlinks=False))
+            set_xattr(descriptor, ACCESS_ACL, get_xattr(str(path), ACCESS_ACL))
     with suppress(OSError):  # Some file systems, such as FAT, have no modes.
         os.fchmod(descriptor, mode)
 
@@ -50,14 +50,13 @@ def open_private(path: str, flags: int) -> int:
 
 def read_stale_acls(target: str | int, xattrs: Mapping[str, bytes]) -> list[str]:
     """Return the names of a local file's ACLs that are absent from, or different in, its source's xattrs."""
-    follow = isinstance(target, int)
     try:
-        names = os.listxattr(target, follow_symlinks=follow) if sys.platform == "linux" else []
+        names = list_xattrs(target)
     except OSError as error:
         if error.errno not in (errno.ENOTSUP, errno.ENOSYS):
             raise
         return []
-    return [name for name in ACL_NAMES if name in names and os.getxattr(target, name) != xattrs.get(name)]
+    return [name for name in ACL_NAMES if name in names and get_xattr(target, name) != xattrs.get(name)]
 
 
 def remove_stale_acls(target: str | int, xattrs: Mapping[str, bytes]) -> None:
@@ -65,4 +64,4 @@ def remove_stale_acls(target: str | int, xattrs: Mapping[str, bytes]) -> None:
     for name in read_stale_acls(target, xattrs):
         if name == ACCESS_ACL:  # Without the ACL, the mode would admit users that it denies.
             os.chmod(target, stat.S_IMODE(os.stat(target).st_mode) & ~0o077)
-        os.removexattr(target, name)
+        remove_xattr(target, name)

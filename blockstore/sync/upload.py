@@ -22,6 +22,7 @@ from blockstore.ids import MiB
 from blockstore.models.tree import XATTR_BYTES_MAX, clamp_time
 from blockstore.models.tree_acls import plan_xattr_copy
 from blockstore.models.tree_rules import DEPTH_MAX, check_xattrs
+from blockstore.runtime.machine.portability import get_xattr, list_xattrs
 from blockstore.sync.download import (
     Copied,
     OnProgress,
@@ -439,12 +440,11 @@ def upload_attributes(tree: UploadTarget, source: str, target: str, on_left_out:
 
 def _xattrs(file: int | str) -> dict[str, bytes]:
     """Return the readable extended attributes of a local path or file descriptor."""
-    follow = isinstance(file, int)
     xattrs: dict[str, bytes] = {}
     with suppress(OSError):  # The file system may not support extended attributes.
-        for name in os.listxattr(file, follow_symlinks=follow):
+        for name in list_xattrs(file):
             with suppress(OSError):  # The attribute is inaccessible or was just removed.
-                xattrs[name] = os.getxattr(file, name, follow_symlinks=follow)
+                xattrs[name] = get_xattr(file, name)
     return xattrs
 
 

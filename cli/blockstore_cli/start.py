@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import importlib
 import os
 import sys
 
@@ -16,10 +17,17 @@ def main() -> None:
     pause_collector()
     try:
         try:
+            importlib.import_module(
+                "blockstore"
+            )  # It refuses an unsupported system before other imports fail.
             from blockstore_cli.main import main as command
         except KeyboardInterrupt:
             print("Interrupted.", file=sys.stderr)
             sys.exit(130)  # Same as `main.EXIT_INTERRUPTED`.
+        except ImportError as error:
+            if error.name != "blockstore":
+                raise
+            sys.exit(str(error))
         command()
     except SystemExit as ending:
         outcome.append(ending.code)

@@ -10,6 +10,7 @@ from difflib import get_close_matches
 
 import click
 
+from blockstore.runtime.machine.portability import IS_MACOS
 from blockstore_cli.short_help import FullSummaryCommand
 
 SYNONYMS = {
@@ -78,6 +79,10 @@ class SuggestingGroup(FullSummaryCommand, click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Resolve a subcommand, or raise UnknownCommand with suggestions."""
         word = args[0]
+        if IS_MACOS:
+            from blockstore_cli.linux_only import refuse_if_linux_only
+
+            refuse_if_linux_only(f"{ctx.info_name} {word}" if ctx.parent else word)
         if self.get_command(ctx, word) is None and not word.startswith("-"):
             raise UnknownCommand(ctx, word, suggest(self, ctx, word))
         return super().resolve_command(ctx, args)

@@ -30,6 +30,7 @@ from blockstore.node.disk.slots_driver import FOLDER
 from blockstore.runtime.disk.directory_lock import LOCK_NAME
 from blockstore.runtime.file_creation import create_directories, create_temporary_file
 from blockstore.runtime.interfaces import Address, host_port
+from blockstore.runtime.machine.portability import sync_file
 
 VERSION = 1
 CONTROL = "control"
@@ -250,7 +251,7 @@ def write_json(path: Path, content: Mapping[str, object]) -> None:
     with open(create_temporary_file(part, os.O_WRONLY, 0o666), "w") as file:
         file.write(json.dumps(content, indent=2) + "\n")
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
     part.replace(path)
     sync_directory(path.parent)
 
@@ -259,7 +260,7 @@ def sync_directory(path: Path) -> None:
     """Make the directory's entries durable."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
-        os.fsync(descriptor)
+        sync_file(descriptor)
     finally:
         os.close(descriptor)
 

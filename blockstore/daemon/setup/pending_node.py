@@ -40,6 +40,7 @@ from blockstore.node.disk.formatting import format_disk, read_superblock
 from blockstore.runtime.disk.directory_lock import LOCK_NAME
 from blockstore.runtime.disk.real_disk import open_real_disk
 from blockstore.runtime.file_creation import chown_directory, create_directory, open_or_create
+from blockstore.runtime.machine.portability import sync_file
 
 _TOKEN_DIGITS = 16
 
@@ -213,7 +214,7 @@ class PendingNode:
         if not is_resumed:  # The token was never completely written, so it was never used.
             token = secrets.token_hex(_TOKEN_DIGITS // 2)
         os.pwrite(fd, f"{token} {os.getpid()}\n".encode(), 0)
-        os.fsync(fd)
+        sync_file(fd)
         sync_directory(self.node.path)
         self.token = token
         return is_resumed

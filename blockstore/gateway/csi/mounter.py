@@ -41,7 +41,7 @@ from blockstore.gateway.csi.exchange_driver import SOCKET_NAME, DescriptorExchan
 from blockstore.gateway.fuse.takeover.kernel import has_ended
 from blockstore.gateway.fuse.takeover.supervisor import ServerSupervisor, SupervisionEnd
 from blockstore.runtime.disk.directory_lock import DirectoryLock
-from blockstore.runtime.net.sockets import short_path
+from blockstore.runtime.machine.portability import short_path
 
 UNMOUNT_SECONDS: Final = 5.0
 """How long the kernel may keep an unstaged mount, for example because another container has a copy of it."""

@@ -82,6 +82,8 @@ class DetachedMount:
 
     def read_device(self) -> int:
         """Return the device number, without a request to the mount's server."""
+        if not hasattr(_LIBC, "statx"):
+            raise OSError(errno.ENOSYS, "the C library lacks statx, so use glibc 2.28 or musl 1.2.5")
         status = ctypes.create_string_buffer(_STATX_DEVICE.size)
         _check(_LIBC.statx(self.descriptor, b"", _AT_EMPTY_PATH | _AT_STATX_DONT_SYNC, 0, status))
         return os.makedev(*_STATX_DEVICE.unpack(status.raw))

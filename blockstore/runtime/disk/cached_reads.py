@@ -1,4 +1,4 @@
-"""Reads from the page cache that do not wait for their data.
+"""When to avoid reads from the page cache that do not wait for their data.
 
 Such a read still starts read-ahead, for which ext4 may read an extent block synchronously. On a congested
 disk, that can stop the event loop for longer than a lease.
@@ -6,8 +6,6 @@ disk, that can stop the event loop for longer than a lease.
 
 from __future__ import annotations
 
-import errno
-import os
 import time
 
 SLOW_READ_SECONDS = 0.1
@@ -30,15 +28,3 @@ class ReadCongestion:
         if time.monotonic() >= self.until:
             self.until = 0.0
         return bool(self.until)
-
-
-def read_cached(fd: int, into: memoryview, offset: int) -> int:
-    """Read what is cached and return the number of bytes.
-
-    Raises:
-        BlockingIOError: The data is not cached.
-        OSError: With EOPNOTSUPP if the file system or the Python build (conda-forge's) cannot do this.
-    """
-    if not hasattr(os, "RWF_NOWAIT"):
-        raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
-    return os.preadv(fd, (into,), offset, os.RWF_NOWAIT)

@@ -20,20 +20,17 @@ from typing import TypeVar
 import trio
 
 from blockstore.errors import BlockStoreError, Corrupt, DiskFailed, NoSpace, NotFound
-from blockstore.runtime.disk.cached_reads import read_cached
 from blockstore.runtime.disk.directory_lock import DirectoryLock
 from blockstore.runtime.disk.limits import DESCRIPTOR_BUDGET
 from blockstore.runtime.disk.real_disk import OnDone, RealDisk, translate_os_error
 from blockstore.runtime.interfaces import DiskFile, FileWrite, Range
+from blockstore.runtime.machine.portability import MAP_NORESERVE, read_cached
 
 T = TypeVar("T")
 Bytes = mmap.mmap | bytearray
 
 FREE_BYTES = 1 << 40
 """The free space reported to the node. It writes little, and a full disk must not prevent reading."""
-
-_NO_RESERVE = 0x4000
-"""Linux's MAP_NORESERVE: commit memory when a page is written, not when 65 MiB are mapped."""
 
 
 @asynccontextmanager
@@ -155,7 +152,7 @@ class CopyOnWriteDisk:
             raise NotFound(f"file {name} on {self.path}")
         if size > FREE_BYTES:
             raise NoSpace(self.path)
-        flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _NO_RESERVE
+        flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | MAP_NORESERVE
         content = self._contents[name] = _Content(mmap.mmap(-1, size, flags=flags))
         return CopyOnWriteFile(self.real, name, content, None)
 
@@ -259,7 +256,7 @@ class CopyOnWriteFile:
         content = self._content.changed
         if content is None:
             assert self._fd is not None, "it is as it is in the directory"
-            flags, access = mmap.MAP_PRIVATE | _NO_RESERVE, mmap.PROT_READ | mmap.PROT_WRITE
+            flags, access = mmap.MAP_PRIVATE | MAP_NORESERVE, mmap.PROT_READ | mmap.PROT_WRITE
             content = self._content.changed = mmap.mmap(self._fd, 0, flags=flags, prot=access)
         for write in writes:
             position = write.offset

@@ -23,6 +23,7 @@ from blockstore.runtime.disk import statx
 from blockstore.runtime.disk.buffer_address import address_of
 from blockstore.runtime.disk.descriptors import close_quietly
 from blockstore.runtime.interfaces import Buffer
+from blockstore.runtime.machine.portability import O_DIRECT
 
 # --- Alignment requirements of O_DIRECT for offsets, lengths and memory.
 #
@@ -74,7 +75,7 @@ class DirectIo:
     """Direct I/O on the files of one disk, used by the disk's worker threads."""
 
     def __init__(self) -> None:
-        self._is_supported = hasattr(os, "O_DIRECT")
+        self._is_supported = bool(O_DIRECT)
         self._alignment = DirectIoAlignment()  # of the last file opened; it is the same across a disk
         self._spare: list[mmap.mmap] = []
 
@@ -92,7 +93,7 @@ class DirectIo:
         if not self._is_supported:
             return None
         try:
-            fd = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_DIRECT)
+            fd = os.open(path, os.O_RDWR | os.O_CLOEXEC | O_DIRECT)
         except OSError as error:
             if error.errno in _UNSUPPORTED_ERRNOS:
                 self._is_supported = False

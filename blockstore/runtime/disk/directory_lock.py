@@ -23,6 +23,7 @@ from blockstore.errors import BlockStoreError, NotFound, StoreLocked, of_store_f
 from blockstore.runtime.disk.descriptors import close_quietly
 from blockstore.runtime.file_creation import open_or_create
 from blockstore.runtime.machine.fork_safety import cancel_close_on_fork, close_on_fork, no_forks
+from blockstore.runtime.machine.portability import HAS_BYTE_LOCKS
 
 LOCK_NAME = "lock"
 
@@ -149,7 +150,7 @@ def _is_byte_locked(directory: Path, offset: int) -> bool:
 
 def _request_byte_lock(fd: int, offset: int, command: str, kind: int) -> int:
     """Run an fcntl command and return the resulting lock type, or F_UNLCK if the system lacks such locks."""
-    if hasattr(fcntl, command):
+    if HAS_BYTE_LOCKS and hasattr(fcntl, command):
         request = _RANGE_LOCK.pack(kind, os.SEEK_SET, offset, 1, 0)
         with suppress(OSError):
             return int(_RANGE_LOCK.unpack(fcntl.fcntl(fd, getattr(fcntl, command), request))[0])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import os
 import stat
@@ -10,6 +9,8 @@ import time
 from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
+
+from blockstore.runtime.machine import portability
 
 N_SYNCS_MAX = 256
 """The most files that are synced one by one. Each sync can cost a flush of the device's cache."""
@@ -116,7 +117,7 @@ def try_sync_paths(paths: Iterable[Path]) -> bool:
         for path in paths:
             fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
             try:
-                os.fsync(fd)
+                portability.sync_file(fd)
             finally:
                 os.close(fd)
     except OSError as error:
@@ -127,14 +128,9 @@ def try_sync_paths(paths: Iterable[Path]) -> bool:
 
 
 def sync_file_system(directory: Path) -> None:
-    """Call `syncfs(2)`, which Python lacks, to sync thousands of files with one call."""
-    library = ctypes.CDLL(None, use_errno=True)
+    """Sync thousands of files with one call."""
     fd = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        if not hasattr(library, "syncfs"):  # not Linux
-            os.sync()
-        elif library.syncfs(fd) != 0:
-            error_number = ctypes.get_errno()
-            raise OSError(error_number, os.strerror(error_number))
+        portability.sync_file_system(fd)
     finally:
         os.close(fd)

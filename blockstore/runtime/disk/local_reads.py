@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from blockstore.errors import of_path
-from blockstore.runtime.disk.cached_reads import read_cached
 from blockstore.runtime.interfaces import EMBEDDED, Address
+from blockstore.runtime.machine.portability import prefetch, read_cached
 
 
 class RealLocalFiles:
@@ -46,14 +46,12 @@ class RealLocalFiles:
 
     def prefetch(self, path: str, offset: int, length: int) -> bool:
         """Start loading a range into the page cache. Return False if `read_now` will not find it there."""
-        if not hasattr(os, "posix_fadvise"):
-            return False
         try:
             fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         except OSError:
             return False
         try:
-            os.posix_fadvise(fd, offset, length, os.POSIX_FADV_WILLNEED)
+            prefetch(fd, offset, length)
             with suppress(BlockingIOError):  # Any other error means that cached reads do not work here.
                 if not read_cached(fd, memoryview(bytearray(1)), offset):
                     return False

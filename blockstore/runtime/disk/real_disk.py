@@ -41,7 +41,7 @@ from blockstore.errors import (
     file_size_limit_reached,
     of_store_file,
 )
-from blockstore.runtime.disk.cached_reads import SLOW_READ_SECONDS, ReadCongestion, read_cached
+from blockstore.runtime.disk.cached_reads import SLOW_READ_SECONDS, ReadCongestion
 from blockstore.runtime.disk.descriptors import close_quietly
 from blockstore.runtime.disk.direct_io import IOV_MAX, DirectIo, slice_buffers
 from blockstore.runtime.disk.directory_lock import DirectoryLock
@@ -57,6 +57,12 @@ from blockstore.runtime.loop.inline_loop import current_inline_loop
 from blockstore.runtime.loop.step import current_step
 from blockstore.runtime.loop.thread_pool import ThreadPool
 from blockstore.runtime.machine.file_system_id import read_file_system_id
+from blockstore.runtime.machine.portability import (
+    evict,
+    read_cached,
+    sync_data,
+    sync_file,
+)
 
 T = TypeVar("T")
 OnDone = Callable[[BlockStoreError | None], None]
@@ -288,7 +294,7 @@ class RealDisk:
                 os.ftruncate(fd, size)
                 for start, end in room:
                     allocate(fd, start, end)
-                os.fsync(fd)
+                sync_file(fd)
                 os.rename(temporary, full)
                 _sync_directory(full.parent)
             except BaseException:
@@ -332,7 +338,7 @@ class RealDisk:
             fd = create_temporary_file(temporary, os.O_WRONLY)
             try:
                 _write_all(fd, 0, [content])
-                os.fsync(fd)
+                sync_file(fd)
             except OSError:
                 with suppress(OSError):
                     os.unlink(temporary)  # on a full disk, the partial file occupies the last free space
@@ -351,7 +357,7 @@ class RealDisk:
                     raise NoSpace(self._path)
                 _write_all(fd, 0, [content])
                 os.ftruncate(fd, len(content))
-                os.fsync(fd)
+                sync_file(fd)
             finally:
                 os.close(fd)
 
@@ -524,7 +530,7 @@ class RealFile:
             try:
                 for offset, buffers in _coalesce_writes(batch):
                     self._write_run(offset, buffers)
-                os.fdatasync(self._fd)
+                sync_data(self._fd)
                 self._disk.check_present(presence_seconds)
             except DiskFailed as error:
                 self._error = error
@@ -568,7 +574,7 @@ class RealFile:
         try:
             for write in writes:
                 _write_all(self._fd, write.offset, write.buffers)
-            os.fdatasync(self._fd)
+            sync_data(self._fd)
         except OSError as error:
             self._error = self._disk.error_of(error, self._name)
             raise self._error from error
@@ -576,8 +582,7 @@ class RealFile:
 
     def drop_cache(self) -> None:
         """Advise the kernel to evict the file from the page cache."""
-        with suppress(OSError):  # only a hint; some file systems do not support it
-            os.posix_fadvise(self._fd, 0, 0, os.POSIX_FADV_DONTNEED)
+        evict(self._fd)
 
     def read_now(self, offset: int, into: memoryview) -> bool:
         """Fill `into` from the page cache without blocking, and return True on success."""
@@ -662,8 +667,7 @@ class RealFile:
             raise self._disk.error_of(error, self._name) from error
         if n_read < len(into):  # no direct I/O, or the file is too short, which `read` reports
             offset, into = offset + n_read, into[n_read:]
-            with suppress(OSError):  # only a hint
-                os.posix_fadvise(self._fd, offset, len(into), os.POSIX_FADV_DONTNEED)
+            evict(self._fd, offset, len(into))
             self.read(offset, into)
 
     def submit_read(self, offset: int, into: memoryview, on_done: OnDone) -> None:
@@ -785,6 +789,6 @@ def _write_all(fd: int, offset: int, buffers: Sequence[Buffer]) -> None:
 def _sync_directory(path: Path) -> None:
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(fd)
+        sync_file(fd)
     finally:
         os.close(fd)

@@ -13,6 +13,7 @@ import stat
 from blockstore.errors import InvalidRequest, PermissionDenied
 from blockstore.ids import MiB
 from blockstore.runtime.file_creation import create_file
+from blockstore.runtime.machine.portability import sync_file
 
 SECRET_FILE_BYTES_MAX = 1 * MiB
 """A credential bundle is about 3 KiB. A much larger file is the wrong one and is not loaded."""
@@ -65,14 +66,14 @@ def write_secret_file(path: str, content: bytes, description: str) -> None:
             with open(fd, "wb") as file:
                 file.write(content)
                 file.flush()
-                os.fsync(fd)
+                sync_file(fd)
             os.replace(temporary, path)
         except BaseException:
             os.unlink(temporary)
             raise
         directory = os.open(directory_name or ".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            os.fsync(directory)
+            sync_file(directory)
         finally:
             os.close(directory)
     except OSError as error:

@@ -1,7 +1,7 @@
 """The system clock.
 
 `now` uses CLOCK_BOOTTIME, which all processes share. Unlike CLOCK_MONOTONIC it advances during suspend, so a
-lease expires while a laptop's lid is closed. (The monotonic clock of macOS stops during suspend.) trio's
+lease expires while a laptop's lid is closed. On macOS, CLOCK_MONOTONIC behaves that way. trio's
 clock has a random offset, so the two are never compared: a wait passes trio a duration and then checks this
 clock again.
 """

@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import resource
 import time
 from collections.abc import Iterator
 
 from blockstore.metrics import Metric, counter, gauge
+from blockstore.runtime.machine.portability import count_descriptors, read_resident_bytes
 
 _STARTED = time.time()
-
-
-def read_resident_bytes() -> int:
-    """Return this process's resident memory."""
-    with open("/proc/self/statm", "rb") as file:
-        return int(file.read().split()[1]) * resource.getpagesize()
 
 
 def process_metrics() -> Iterator[Metric]:
@@ -24,8 +18,7 @@ def process_metrics() -> Iterator[Metric]:
     yield counter(
         "process_cpu_seconds_total", "Total user and system CPU time in seconds.", time.process_time()
     )
-    # Exclude the descriptor of this listing.
-    yield gauge("process_open_fds", "Number of open file descriptors.", len(os.listdir("/proc/self/fd")) - 1)
+    yield gauge("process_open_fds", "Number of open file descriptors.", count_descriptors())
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     yield gauge("process_max_fds", "Maximum number of open file descriptors.", soft)
     yield gauge(

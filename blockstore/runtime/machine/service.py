@@ -10,6 +10,7 @@ import sys
 from contextlib import suppress
 
 from blockstore.errors import InvalidRequest
+from blockstore.runtime.machine.portability import DESCRIPTORS_MAX
 
 DESCRIPTOR_LIMIT = 16_384
 NOTIFY_SECONDS = 1.0
@@ -37,7 +38,7 @@ def raise_descriptor_limit() -> None:
     """Raise the soft limit on open files. A node with many disks and clients exceeds the usual 1,024."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     limit = DESCRIPTOR_LIMIT if hard == resource.RLIM_INFINITY else min(DESCRIPTOR_LIMIT, hard)
-    if soft < limit:
+    if soft < (limit := min(limit, DESCRIPTORS_MAX)):
         resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
 
 

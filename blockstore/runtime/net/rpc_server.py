@@ -44,18 +44,14 @@ from blockstore.runtime.interfaces import (
 from blockstore.runtime.loop.deadline_sweeper import DeadlineSweeper
 from blockstore.runtime.loop.owned_nursery import OwnedNursery
 from blockstore.runtime.machine.malloc_tuning import release_freed_memory
+from blockstore.runtime.machine.portability import peer_process
 from blockstore.runtime.net.connection_budget import ConnectionBudget
 from blockstore.runtime.net.idle_connections import IdleConnections
 from blockstore.runtime.net.listening import ListeningSockets, close_socket
 from blockstore.runtime.net.receive_gate import ReceiveGate
 from blockstore.runtime.net.rpc_socket import TrafficCounters
 from blockstore.runtime.net.server_connection import Authorize, RpcServerConnection
-from blockstore.runtime.net.sockets import (
-    is_trusted_peer,
-    peer_process,
-    tune_tcp,
-    tune_unix,
-)
+from blockstore.runtime.net.sockets import is_trusted_peer, tune_tcp, tune_unix
 
 _HANDSHAKES_PER_TICK: Final = 4
 """A step of a TLS handshake takes several milliseconds, and hundreds in a row would delay heartbeats."""

@@ -6,16 +6,12 @@ On failure, these functions raise OSError (including `ssl.SSLError`) and leave n
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import socket
 import ssl
 import stat
-import struct
-import sys
-import termios
-from collections.abc import Callable, Generator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from blockstore.config import REJECTION_SECONDS_MAX, STALL_SECONDS_MAX
@@ -23,6 +19,7 @@ from blockstore.errors import AddressInUse
 from blockstore.ids import KiB, MiB
 from blockstore.runtime.file_creation import chown_socket
 from blockstore.runtime.loop.lazy_trio import trio
+from blockstore.runtime.machine.portability import IS_MACOS, peer_process, read_send_queue_bytes, short_path
 from blockstore.runtime.net.name_lookup import resolve_host
 from blockstore.runtime.net.tls_stream import Stream, TlsStream, socket_of
 
@@ -37,7 +34,6 @@ UNSENT_BYTES_MAX: Final = 512 * KiB
 """What TCP may queue beyond the bytes in transit. A request can be withdrawn until the kernel has it."""
 
 _BACKLOG: Final = 4_096  # the default of net.core.somaxconn
-_SUN_PATH_BYTES_MAX: Final = 107  # unix(7): 108 with the final NUL
 
 
 async def connect_tcp(host: str, port: int) -> socket.socket:
@@ -230,7 +226,7 @@ def tune_tcp(sock: socket.socket) -> None:
     if hasattr(socket, "TCP_NOTSENT_LOWAT"):
         with suppress(OSError):  # Some sandboxes lack it.
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
-    if sys.platform == "linux":
+    if not IS_MACOS:
         with suppress(OSError):  # Linux before 6.15
             sock.setsockopt(socket.IPPROTO_TCP, _TCP_RTO_MAX_MS, RETRANSMIT_MS_MAX)
     if hasattr(socket, "TCP_KEEPIDLE"):
@@ -250,14 +246,15 @@ def unacknowledged_bytes(stream: Stream) -> int:
     sock = socket_of(stream)
     if sock.family != socket.AF_UNIX:
         with suppress(OSError, ValueError):
-            return int(struct.unpack("i", fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4)))[0])
+            return read_send_queue_bytes(sock)
     return 0
 
 
 def tune_unix(sock: socket.socket) -> None:
     """Set the send and receive buffer sizes of a Unix socket."""
     for option in (socket.SO_SNDBUF, socket.SO_RCVBUF):
-        sock.setsockopt(socket.SOL_SOCKET, option, UNIX_BUFFER_BYTES)
+        with suppress(OSError):  # macOS can refuse a size that Linux would reduce.
+            sock.setsockopt(socket.SOL_SOCKET, option, UNIX_BUFFER_BYTES)
 
 
 def connect_unix_now(path: str) -> socket.socket:
@@ -297,17 +294,6 @@ def is_trusted_peer(sock: socket.socket, owner: int = 0) -> bool:
     return peer_process(sock)[1] in (os.geteuid(), 0, owner)
 
 
-def peer_process(sock: socket.socket) -> tuple[int, int]:
-    """Return the PID and UID of a Unix socket's peer, or zeros if the system does not report them.
-
-    The PID is also 0 for a process that is invisible from this container.
-    """
-    if not hasattr(socket, "SO_PEERCRED"):  # not Linux: only the socket file's mode restricts access
-        return 0, 0
-    pid, uid, _ = struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-    return pid, uid
-
-
 async def _connect(sock: socket.socket, sockaddr: object) -> socket.socket:
     """Connect the socket without blocking and return it, closing it on failure."""
     try:
@@ -341,18 +327,3 @@ def _is_stale(path: str, short: str) -> bool:
         except OSError:
             return False  # other errors, such as a full backlog, may come from a live server
     return False
-
-
-@contextmanager
-def short_path(path: str) -> Generator[str]:
-    """Yield an alias for `path` that is short enough for a Unix socket address."""
-    if len(os.fsencode(path)) <= _SUN_PATH_BYTES_MAX:
-        yield path
-        return
-    directory, name = os.path.split(path)
-    fd = os.open(directory, os.O_PATH | os.O_DIRECTORY)
-    try:
-        yield f"/proc/self/fd/{fd}/{name}"
-    finally:
-        with suppress(OSError):
-            os.close(fd)

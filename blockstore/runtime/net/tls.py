@@ -70,7 +70,7 @@ def create_memory_file(name: str) -> int:
         OSError: With ENOSYS if the system has no such files.
     """
     if hasattr(os, "memfd_create"):
-        return os.memfd_create(name)
+        return int(os.memfd_create(name))
     import ctypes  # Builds for an old C library, such as conda-forge's, lack the standard function.
 
     library = ctypes.CDLL(None, use_errno=True)

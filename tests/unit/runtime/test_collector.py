@@ -122,7 +122,6 @@ async def wait_until_unused(listener: RealListener) -> None:
 def test_memory_of_a_peak_returns_to_the_system() -> None:
     run_program("""
 from blockstore.runtime.machine.malloc_tuning import keep_freed_memory
-from blockstore.runtime.machine.process_metrics import read_resident_bytes
 
 async def main():
     keep_freed_memory()
