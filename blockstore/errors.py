@@ -227,10 +227,18 @@ class ReadOnlyVolume(PermissionDenied):
 def read_only_volume(role: str, *, is_migration: bool = False) -> ReadOnlyVolume:
     """Build the error for a write to a volume with this role."""
     reason = {"mirror": "is a mirror", "frozen": "is being archived"}.get(role, f"was {role}")
-    if is_migration and role != "frozen":
-        side = "target of an unfinished" if role == "mirror" else "source of a"
-        reason = f"is the {side} migration (see `blockstore migrate --status`)"
-    return ReadOnlyVolume(f"The volume is read-only, because it {reason}.", "read-only", role)
+    next_step = ReadOnlyVolume.next_step
+    if is_migration and role == "mirror":
+        reason = "is the target of an unfinished migration (see `blockstore migrate --status`)"
+        next_step = "Write to the source, or run `blockstore migrate --finish` there."
+    elif is_migration and role != "frozen":
+        reason = "is the source of a migration (see `blockstore migrate --status`)"
+        next_step = (
+            "Write to the store that it has moved to. If `migrate --finish` was interrupted, repeat it."
+        )
+    error = ReadOnlyVolume(f"The volume is read-only, because it {reason}.", "read-only", role)
+    error.next_step = next_step
+    return error
 
 
 class ObjectLocked(PermissionDenied):
@@ -741,8 +749,14 @@ def other_kind(name: str, kind: str, wanted: str) -> InvalidRequest:
     return error
 
 
-def first_copy_incomplete(description: str) -> FirstCopyIncomplete:
+def first_copy_incomplete(description: str, *, is_migration: bool = False) -> FirstCopyIncomplete:
     """Return the error for reading a mirror that has published nothing."""
+    if is_migration:
+        error = FirstCopyIncomplete(
+            f"The first copy of {description}, which is being migrated, is not complete."
+        )
+        error.next_step = "Wait for `blockstore migrate` at the source, or repeat it if it was interrupted."
+        return error
     return FirstCopyIncomplete(f"The first copy of {description}, which is a mirror, is not complete.")
 
 

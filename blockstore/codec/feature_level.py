@@ -34,7 +34,7 @@ LEVELS: Final = {
         "Floors of open journal chunks; reports of unreadable fragment files and of refused clients; "
         "cache leases; the hosts and processes of mounts; public access blocks and ownership controls; "
         "warnings about the locks of backups; expiry that keeps null versions; forwarded appends; "
-        "sync caches; companion keys in listings."
+        "sync caches; companion keys in listings; previews of policies."
     ),
 }
 
@@ -50,6 +50,7 @@ LEVEL_WITH_BACKUP_LOCKS: Final = 7
 LEVEL_WITH_BUCKET_SETTINGS: Final = 5
 LEVEL_WITH_CACHE_LEASES: Final = 7
 LEVEL_WITH_FORWARDING: Final = 7
+LEVEL_WITH_POLICY_PREVIEWS: Final = 7
 LEVEL_WITH_CLAIMS: Final = 5
 LEVEL_WITH_CLEAN_CLOSE: Final = 5
 LEVEL_WITH_DAMAGED_VOLUMES: Final = 5

@@ -214,6 +214,7 @@ WireMessage = (
     | FetchUsage | UsageResponse | CheckQuota | FetchRole | RoleState | ChangeRole | WriteMirrored
     | SnapshotAlias | ReviseSnapshots
     | ChangeVersions | ListVersions | FindVersions | WriteMirroredVersions | VersionPage
+    | PreviewPolicy | PolicyPreview
     | FetchView | View | CreateVolume | DeleteVolume | ListVolumes | Volumes | Transact | TransactResponse
     | JoinNode | JoinResponse | FetchControlSnapshot | ControlSnapshot | FetchStatus | Status
     | FetchEvents | Events

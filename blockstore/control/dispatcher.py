@@ -434,6 +434,7 @@ _TABLE = (
     _inline(messages.FetchEvents, CLIENTS_AND_NODES, ControlDispatcher._fetch_events),
     _in_task(messages.FetchAccessKey, CLIENTS, access.fetch_access_key),
     _in_task(messages.FetchAdmission, CLIENTS, access.fetch_admission),
+    _in_task(messages.PreviewPolicy, CLIENTS, volumes.preview_policy),
     _in_task(messages.CreateVolume, EDITORS, volumes.create_volume),
     _in_task(messages.DeleteVolume, WRITERS, volumes.delete_volume),
     _in_task(messages.ListArchives, CLIENTS_AND_NODES, archives.list_archives),

@@ -37,14 +37,27 @@ class VolumeComparison:
         base = 0
         for sequence in sorted(set(sequences)):
             if sequence > self.verified:
-                await self._compare_changes(base, sequence)
+                await self._compare_changes(base, (sequence, sequence))
                 self.verified = sequence
             base = sequence
 
-    async def _compare_changes(self, base: int, until: int) -> None:
+    async def is_equal(self, source_sequence: int, target_sequence: int) -> bool:
+        """Compare two whole states, with a new instance. Values are read only if all else is equal."""
+        assert not self.verified
+        try:
+            for reads_values in (False, True):
+                self._n_keys = 0
+                await self._compare_changes(0, (source_sequence, target_sequence), reads_values=reads_values)
+        except Corrupt:
+            return False
+        return True
+
+    async def _compare_changes(
+        self, base: int, states: tuple[int, int], *, reads_values: bool = True
+    ) -> None:
         cursors = ours, theirs = DiffCursor(), DiffCursor()
         while True:
-            for session, cursor in zip(self._sessions, cursors, strict=True):
+            for session, cursor, until in zip(self._sessions, cursors, states, strict=True):
                 while cursor.needs_page:
                     cursor.add(await fetch_diff_page(session, base, until, cursor.start, with_versions=True))
             if not ours.changes or not theirs.changes:
@@ -59,20 +72,23 @@ class VolumeComparison:
                 if original.new and original.new.sequence > self.verified and not is_unchanged:
                     entries.append(replace(original.new, key=original.key))
                     n_bytes += original.new.size
-            await self._compare_values(entries, until)
+            await self._compare_values(entries if reads_values else (), *states)
         if remaining := ours.changes or theirs.changes:
             raise self._mismatch(remaining[0].key)
 
-    async def _compare_values(self, entries: Sequence[Entry], at: int) -> None:
+    async def _compare_values(self, entries: Sequence[Entry], source_at: int, target_at: int) -> None:
         source, target = self._fetchers
         small = [entry for entry in entries if entry.size <= PIECE_BYTES]
-        originals, copies = await source.fetch_values(small, at), await target.fetch_values(small, at)
+        originals, copies = (
+            await source.fetch_values(small, source_at),
+            await target.fetch_values(small, target_at),
+        )
         for entry, original, copy in zip(small, originals, copies, strict=True):
             if original != copy:
                 raise self._mismatch(entry.key)
         self._progress(self._n_keys, source.fetched_bytes)
         for entry in (entry for entry in entries if entry.size > PIECE_BYTES):
-            ours, theirs = source.open_value(entry, at), target.open_value(entry, at)
+            ours, theirs = source.open_value(entry, source_at), target.open_value(entry, target_at)
             while piece := await ours.read(PIECE_BYTES):
                 if piece != await theirs.read(PIECE_BYTES):
                     raise self._mismatch(entry.key)

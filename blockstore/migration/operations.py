@@ -65,7 +65,11 @@ async def _migrate(here: ClusterSession, there: ClusterSession, options: Migrati
             await _finish(pending, moves, window)
             if options.names is None:
                 await _check_no_new_volumes(here, views)
-    return await _fetch_report(here, there, [await move.fetch_result() for move in moves])
+    results = [
+        await (move.fetch_preview(options.policy) if options.dry_run else move.fetch_result())
+        for move in moves
+    ]
+    return await _fetch_report(here, there, results)
 
 
 async def _finish(pending: Sequence[VolumeMove], moves: Sequence[VolumeMove], window: Window) -> None:

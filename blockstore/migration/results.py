@@ -18,7 +18,8 @@ class MigratedVolume:
         kind: `"bucket"`, `"block"` or `"tree"`.
         state: `"copying"` while the source is writable, `"finishing"` while neither side is, and `"moved"`
             once the target is. In a dry run, `"new"` if the volume has no copy yet.
-        policy: The storage policy at the target. Empty for a new volume in a dry run.
+        policy: The storage policy at the target. In a dry run, the one that a new volume would get, or the
+            requested one if the target is below feature level 7.
         n_keys: The number of keys that this run wrote or deleted.
         n_bytes: The bytes of values that this run sent.
         was_clone: The source is a clone, and its copy shares no data with the parent's.
@@ -26,6 +27,7 @@ class MigratedVolume:
         n_unfinished_uploads: The number of unfinished uploads, which stay behind.
         kept_snapshots: The named snapshots that only the target had when this run handed over.
         omitted_snapshots: Those that only the source had, such as the state that an earlier move back kept.
+        size_bytes: In a dry run, the source's logical size with versions, but without snapshots and holes.
     """
 
     name: str
@@ -39,6 +41,7 @@ class MigratedVolume:
     n_unfinished_uploads: int
     kept_snapshots: tuple[str, ...]
     omitted_snapshots: tuple[str, ...]
+    size_bytes: int | None = None
 
 
 @public("blockstore")

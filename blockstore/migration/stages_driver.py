@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import cached_property, partial
 from typing import TypeVar
 
@@ -15,9 +16,12 @@ from blockstore.client.cluster import ClusterSession, require_volume
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
 from blockstore.client.volume_roles import fetch_role
+from blockstore.codec.feature_level import LEVEL_WITH_POLICY_PREVIEWS
 from blockstore.codec.messages import (
     CreateVolume,
     FetchDeleteLogging,
+    FetchUsage,
+    PreviewPolicy,
     RoleState,
     SetDeleteLogging,
     SnapshotDelete,
@@ -85,6 +89,9 @@ class VolumeMove:
 
     @cached_property
     def _comparison(self) -> VolumeComparison:
+        return self._create_comparison()
+
+    def _create_comparison(self) -> VolumeComparison:
         return VolumeComparison(self._source, self._target, partial(self._progress, "comparing"))
 
     async def inspect(self) -> None:
@@ -140,7 +147,12 @@ class VolumeMove:
 
         await add_late_names(await fetch_snapshots(self._source, REQUEST_SECONDS), self._target)
         cycle = await run_cycle(
-            self._source, self._target, window=window, progress=report, delete_snapshots_after=0.0
+            self._source,
+            self._target,
+            window=window,
+            progress=report,
+            delete_snapshots_after=0.0,
+            compare=self._create_comparison().is_equal,
         )
         self._n_keys += cycle.n_keys
         self._n_bytes += cycle.fetched_bytes
@@ -221,6 +233,16 @@ class VolumeMove:
             f"Another command has canceled or finished the migration of {self.name!r}.",
             "Check it with `blockstore migrate --status`.",
         )
+
+    async def fetch_preview(self, policy: str) -> MigratedVolume:
+        """Return the current state, the source's size, and the policy that the copy has or would get."""
+        result = await self.fetch_result()
+        if not result.policy and await self._there.supports_level(
+            LEVEL_WITH_POLICY_PREVIEWS, REQUEST_SECONDS
+        ):
+            policy = (await send_control(self._there, PreviewPolicy(policy))).policy
+        usage = await self._source.request(FetchUsage(), REQUEST_SECONDS)
+        return replace(result, policy=result.policy or policy, size_bytes=usage.n_bytes)
 
     async def fetch_result(self) -> MigratedVolume:
         """Return the volume's current state, and what this run did."""

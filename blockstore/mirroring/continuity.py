@@ -14,7 +14,7 @@ from blockstore.codec.wire.role_messages import NOTHING_PUBLISHED
 from blockstore.errors import PreconditionFailed
 from blockstore.mirroring.pair import find_diverged
 from blockstore.mirroring.plan import DiffCursor
-from blockstore.mirroring.snapshots import find_common, is_own
+from blockstore.mirroring.snapshots import find_common, is_named, is_own
 
 
 def is_proven(published: int, source: Sequence[SnapshotRecord], mirror: Sequence[SnapshotRecord]) -> bool:
@@ -28,11 +28,27 @@ def is_kept(published: int, mirror: Sequence[SnapshotRecord]) -> bool:
 
 
 def check_replaceable(
-    published: int, source: Sequence[SnapshotRecord], mirror: Sequence[SnapshotRecord]
+    published: int,
+    source: Sequence[SnapshotRecord],
+    mirror: Sequence[SnapshotRecord],
+    equal: SnapshotRecord | None = None,
 ) -> None:
-    """Refuse a transfer that would discard the only copy of the published state."""
+    """Refuse a transfer that would discard the only copy of the published state.
+
+    `equal` is a snapshot of the source that a comparison has found equal to that state.
+    """
+    if equal is not None and find_common(source, [equal]):
+        return
     if not is_proven(published, source, mirror) and not is_kept(published, mirror):
         raise PreconditionFailed("The snapshots of the source or the mirror changed during the cycle.")
+
+
+def find_neighbors(published: int, source: Sequence[SnapshotRecord]) -> list[SnapshotRecord]:
+    """Return the source's lasting snapshots that most likely equal a state: the nearest on each side."""
+    lasting = [record for record in source if record.created and (is_own(record) or is_named(record))]
+    lasting.sort(key=lambda record: record.sequence)
+    n_earlier = sum(record.sequence < published for record in lasting)
+    return lasting[max(0, n_earlier - 1) : n_earlier + 1]
 
 
 def needs_evidence(source: RoleState, mirror: RoleState) -> bool:

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 from blockstore.client.history import alias_snapshot, fetch_snapshots, take_snapshot
@@ -27,6 +27,7 @@ async def protect_published(
     mirror: VolumeSession,
     mirror_role: RoleState,
     ours: Sequence[SnapshotRecord],
+    has_equal_snapshot: Callable[[], Awaitable[bool]],
 ) -> str:
     """Refuse a source that went back in time, or keep the mirror's state unless the source has it.
 
@@ -47,7 +48,7 @@ async def protect_published(
             raise continuity.went_back_in_migration(mirror.name, sign)
         if sign:
             raise continuity.went_back(sign)
-    if is_kept:
+    if is_kept or await has_equal_snapshot():
         return ""
     name = continuity.kept_name(published)
     await keep_state(mirror, name, published, theirs, REQUEST_SECONDS)

@@ -7,8 +7,9 @@ interrupted anywhere, and several may run concurrently (docs/design/copier.md).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
@@ -29,6 +30,9 @@ from blockstore.mirroring.window import Window
 
 __all__ = ["CycleProgress", "CycleResult", "run_cycle"]
 
+CompareStates = Callable[[int, int], Awaitable[bool]]
+"""Returns True if the source at the first sequence equals the mirror at the second, byte for byte."""
+
 ATTEMPTS_MAX = 5
 """How often a cycle plans again because another copier overtook it or a snapshot was deleted."""
 
@@ -41,6 +45,7 @@ async def run_cycle(
     values: LocalValues | None = None,
     progress: OnProgress | None = None,
     delete_snapshots_after: float | None = None,
+    compare: CompareStates | None = None,
 ) -> CycleResult:
     """Copy and publish the source's new named snapshots, and then its current state.
 
@@ -55,6 +60,7 @@ async def run_cycle(
         progress: Called whenever keys were listed or written.
         delete_snapshots_after: The seconds for which a snapshot outlives its deletion at the source, or None
             to keep it and its name.
+        compare: Tried before the mirror keeps a state of which the two sides share no snapshot.
 
     Raises:
         PreconditionFailed: The volumes do not have these roles, the source has gone back in time, or other
@@ -63,7 +69,7 @@ async def run_cycle(
         Unavailable: One side did not respond in time.
     """
     source = Source(source_session, window, ValueFetcher(source_session, window, values))
-    cycle = _Cycle(source, mirror_session, Tally(progress), delete_snapshots_after)
+    cycle = _Cycle(source, mirror_session, Tally(progress), delete_snapshots_after, compare)
     for _ in range(ATTEMPTS_MAX - 1):
         with suppress(PreconditionFailed, NotFound, AlreadyExists):
             return await cycle.run()
@@ -74,7 +80,12 @@ class _Cycle:
     """The state of one call of `run_cycle`."""
 
     def __init__(
-        self, source: Source, mirror: VolumeSession, tally: Tally, delay_seconds: float | None
+        self,
+        source: Source,
+        mirror: VolumeSession,
+        tally: Tally,
+        delay_seconds: float | None,
+        compare: CompareStates | None,
     ) -> None:
         self._source, self._mirror, self._tally = source, mirror, tally
         self._role = RoleState()  # Of the mirror.
@@ -82,6 +93,10 @@ class _Cycle:
         self._common: set[int] = set()  # The sequences of the snapshots that both sides have.
         self._is_full = False
         self._kept = ""
+        self._compare = compare
+        self._equal: dict[
+            int, SnapshotRecord
+        ] = {}  # The source's snapshot that equals a state of the mirror.
         self._delay_seconds = delay_seconds
         self._has_notes = False  # The mirror has feature level 6.
         self._skipped: dict[str, None] = {}
@@ -96,8 +111,20 @@ class _Cycle:
         records = snapshots.with_published(await fetch_snapshots(session, REQUEST_SECONDS), role.published)
         local = await fetch_snapshots(self._mirror, REQUEST_SECONDS)
         self._common = snapshots.find_common(records, local)
-        kept = await protect_published(self._source, role, records, self._mirror, self._role, local)
+        kept = await protect_published(
+            self._source,
+            role,
+            records,
+            self._mirror,
+            self._role,
+            local,
+            partial(self._find_equal_snapshot, records, role),
+        )
         self._kept = kept or self._kept
+        if self._role.published in self._equal:  # The comparison may have taken hours, and a snapshot.
+            records = snapshots.with_published(
+                await fetch_snapshots(session, REQUEST_SECONDS), role.published
+            )
         self._has_notes = await self._mirror.cluster.supports_level(
             LEVEL_WITH_SNAPSHOT_NOTES, REQUEST_SECONDS
         )
@@ -132,6 +159,21 @@ class _Cycle:
             skipped=tuple(self._skipped),
         )
 
+    async def _find_equal_snapshot(self, records: Sequence[SnapshotRecord], role: RoleState) -> bool:
+        """Return True if the source has, or can take, a snapshot that equals the mirror's published state."""
+        if self._compare is None:
+            return False
+        session, published = self._source.session, self._role.published
+        candidates = continuity.find_neighbors(published, records)
+        if not role.is_read_only:
+            name = snapshots.new_cycle_name(session.cluster.rng)
+            candidates.append(await session.request(SnapshotCreate(name), REQUEST_SECONDS))
+        for candidate in candidates:
+            if await self._compare(candidate.sequence, published):
+                self._equal[published] = candidate
+                return True
+        return False
+
     async def _follow_snapshots(self, listing: SourceListing, local: Sequence[SnapshotRecord] = ()) -> None:
         """Apply the source's holds, deletions and names to the mirror's snapshots."""
         if self._has_notes:
@@ -162,7 +204,9 @@ class _Cycle:
         """Copy those of the source's snapshots that the mirror still needs."""
         for target in snapshots.choose_targets(records, self._role.published, self._role.until, last):
             local = await fetch_snapshots(self._mirror, REQUEST_SECONDS)
-            continuity.check_replaceable(self._role.published, records, local)
+            continuity.check_replaceable(
+                self._role.published, records, local, self._equal.get(self._role.published)
+            )
             names = snapshots.fit_names(target, records, len(local), last)
             for record in filter(snapshots.is_named, snapshots.find_names(target, records)):
                 if record not in names:

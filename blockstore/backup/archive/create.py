@@ -96,7 +96,12 @@ def _versioned_error(name: str, *, is_listed: bool) -> InvalidRequest:
 
 async def _check_unused(session: VolumeSession) -> None:
     await session.cluster.require_level(LEVEL_WITH_ARCHIVES, "archives", OPERATION_SECONDS)
-    if (await fetch_role(session, OPERATION_SECONDS)).role in (MIRROR, DEMOTED):
+    if (role := await fetch_role(session, OPERATION_SECONDS)).role in (MIRROR, DEMOTED):
+        if role.is_migration:
+            raise InvalidRequest(
+                f"{session.name!r} is a read-only copy from a migration. Archive it in the store where it is "
+                "writable, or back this copy up and delete it."
+            )
         raise InvalidRequest(
             f"{session.name!r} is mirrored and is not the primary. To archive this copy, first run "
             f"`blockstore mirror detach {session.name}`, which does not affect the other site."

@@ -121,6 +121,18 @@ class CreateVolume(Request[View], frozen=True, tag=62):
     meaning."""
 
 
+class PolicyPreview(WireStruct, frozen=True, tag=284):
+    """The canonical text of a policy."""
+
+    policy: str
+
+
+class PreviewPolicy(Request[PolicyPreview], frozen=True, tag=283):
+    """A request for the policy that `CreateVolume` with `prefer_zones` would choose. It changes nothing."""
+
+    policy: str
+
+
 NO_GUARD, GUARD_VERSIONED, GUARD_LOCKED = 0, 1, 2
 """What protects a bucket against deletion (`control/transactions/guards.py`)."""
 

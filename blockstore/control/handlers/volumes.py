@@ -13,9 +13,12 @@ from blockstore.codec.messages import (
     DeleteVolume,
     FlattenVolume,
     Ok,
+    PolicyPreview,
+    PreviewPolicy,
 )
 from blockstore.control.handlers.context import CallContext, Response
 from blockstore.control.handlers.submit import audit_event, submit_change
+from blockstore.control.state.group_table import choose_policy
 from blockstore.control.transactions import commands
 from blockstore.errors import (
     InvalidRequest,
@@ -51,6 +54,12 @@ async def create_volume(context: CallContext, call: IncomingCall, message: Creat
             "volume-created", f"{kind_words(message.kind).capitalize()} {message.name!r} was created."
         )
     return context.view(message.name), ()
+
+
+async def preview_policy(context: CallContext, call: IncomingCall, message: PreviewPolicy) -> Response:
+    """Respond with the policy that a new volume would get."""
+    await context.replica.catch_up(call.deadline)
+    return PolicyPreview(choose_policy(context.replica.views, message.policy, prefer_zones=True)), ()
 
 
 async def delete_volume(context: CallContext, call: IncomingCall, message: DeleteVolume) -> Response:

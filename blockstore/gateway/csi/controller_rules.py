@@ -182,7 +182,7 @@ def check_tree_deletable(
     if role is not None:
         raise CsiError(
             StatusCode.FAILED_PRECONDITION,
-            f"The file tree {tree.name!r} has the role {role!r}. End its mirroring or archiving first.",
+            f"The file tree {tree.name!r} has the role {role!r}. End its mirror, migration or archive first.",
         )
     for snapshot in other_snapshots:
         handle = str(VolumeHandle(tree.name, snapshot.name))

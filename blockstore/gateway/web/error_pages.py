@@ -84,7 +84,7 @@ READ_ONLY_KEY: Final = ErrorPage(
 READ_ONLY_VOLUME: Final = ErrorPage(
     403,
     "This bucket is read-only",
-    "The bucket is a mirror, has been demoted or is being archived, so it accepts no changes.",
+    "The bucket is a mirror, was demoted, or is part of a migration or an archive, so it is read-only.",
     "Make the change at the primary site, or ask your administrator.",
 )
 

@@ -633,7 +633,9 @@ class VolumeService:
         if published := self.state.role.published:
             op = at_published(op, published)
         if published == NOTHING_PUBLISHED and self.record.kind == "bucket" and reads_first_copy(op):
-            raise first_copy_incomplete(f"bucket {self.record.name!r}")
+            raise first_copy_incomplete(
+                f"bucket {self.record.name!r}", is_migration=self.state.role.is_migration
+            )
         match op:
             case Lookup():
                 self.lookups.lookup(call, op)

@@ -152,10 +152,17 @@ def _show_states(names: tuple[str, ...], *, cancels: bool) -> None:
 
 def _describe(result: blockstore.Migration, key_commands: list[str], is_dry_run: bool) -> Iterator[str]:
     rows = [
-        (volume.name, volume.kind, volume.policy or "-", format_size(volume.n_bytes), volume.state)
+        (
+            volume.name,
+            volume.kind,
+            volume.policy or "-",
+            format_size(volume.size_bytes or volume.n_bytes),
+            volume.state,
+        )
         for volume in result.volumes
     ]
-    yield format_table(("VOLUME", "KIND", "POLICY", "SENT", "STATE"), rows, "SENT") or "There are no volumes."
+    amount = "SIZE" if is_dry_run else "SENT"
+    yield format_table(("VOLUME", "KIND", "POLICY", amount, "STATE"), rows, amount) or "There are no volumes."
     for volume in result.volumes:
         yield from (f"{volume.name}: {remark}" for remark in _list_remarks(volume))
     if result.archives:
@@ -167,7 +174,7 @@ def _describe(result: blockstore.Migration, key_commands: list[str], is_dry_run:
         yield from (f"  {command}" for command in key_commands)
     states = {volume.state for volume in result.volumes}
     if is_dry_run:
-        yield "Nothing was changed."
+        yield "The sizes exclude snapshots. Nothing was changed."
     elif "finishing" in states:
         yield "A volume that is finishing is read-only in both stores. Repeat the command with --finish."
     elif "copying" in states:

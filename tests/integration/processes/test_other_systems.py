@@ -18,7 +18,7 @@ SHARING = """
 import os, subprocess, sys, blockstore
 from blockstore.runtime.disk import fallocate, file_sync
 with blockstore.open("data") as store:
-    subprocess.run([sys.executable, "-m", "blockstore_cli.main", "put", "in/large", "photos:shared"], check=True)
+    subprocess.check_call([sys.executable, "-m", "blockstore_cli.main", "put", "in/large", "photos:shared"])
 with blockstore.open("data", read_only=True) as store:
     assert len(store.bucket("photos").get("shared")) == 3_000_000
 with blockstore.open(["a", "b", "c"]) as store:
@@ -70,6 +70,7 @@ def test_store_client_copies_backup_and_migration(system, cluster, tmp_path):
     )
     run_python(system, folder, example)
     run_python(system, folder, SHARING)
+    remote = f"--store {cluster.location} --credentials {cluster.credentials}"
     commands = f"""cp -r in photos:files
         cp -r photos:files from-bucket
         fs create {system}
@@ -79,7 +80,7 @@ def test_store_client_copies_backup_and_migration(system, cluster, tmp_path):
         backup restore repository --store restored
         fs cp -r {system}:/files from-backup --store restored
         migrate {system} --to {cluster.location} --to-credentials {cluster.credentials} --finish --yes
-        fs cp -r {system}:/files from-cluster --store {cluster.location} --credentials {cluster.credentials}"""
+        fs cp -r {system}:/files from-cluster {remote}"""
     run_python(system, folder, RUN_COMMANDS, "0", *commands.splitlines())
     for copy in ("from-bucket", "from-backup", "from-cluster"):
         assert read_files(str(folder / copy)) == FILES
@@ -100,7 +101,8 @@ def test_linux_only_commands_name_an_alternative(tmp_path):
 
 
 def test_windows_gets_one_sentence():
-    code = "import sys, blockstore_cli.start; sys.platform = 'win32'; sys.modules['fcntl'] = None; blockstore_cli.start.main()"
+    code = "import sys, blockstore_cli.start; sys.platform = 'win32'; sys.modules['fcntl'] = None"
+    code += "; blockstore_cli.start.main()"
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     [line] = result.stderr.splitlines()
     assert (result.returncode, "WSL 2" in line) == (1, True)

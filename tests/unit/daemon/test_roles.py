@@ -34,7 +34,7 @@ EVERYBODY = """
     FetchUsage CheckQuota FetchSetting FetchMarks
     Watch AwaitCaches FetchBucketSettings ListArchives ListVersions FindVersions
 """
-CLIENTS = "FetchAccessKey FetchAdmission FetchAuditTrail FetchDeleteLogging"
+CLIENTS = "FetchAccessKey FetchAdmission FetchAuditTrail FetchDeleteLogging PreviewPolicy"
 EDITORS = "CreateVolume FlattenVolume SetBucketSetting"
 EDITORS_AND_NODES = """
     Put Delete WriteMany Restore Grant SnapshotCreate SnapshotClone AppendFragment HoldChanges ChangeKeys
