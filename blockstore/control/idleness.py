@@ -40,3 +40,8 @@ class IdleState:
             return False
         await self._checked.park()
         return True
+
+    async def wait_for_checks(self, n_checks: int = 10) -> None:
+        """Wait until the node is active, but for at most `n_checks` full checks of about a second each."""
+        for _ in range(n_checks):
+            await self.wait()

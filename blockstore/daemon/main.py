@@ -263,7 +263,12 @@ async def _run(
                 nursery.start_soon(node.guard.wrap("deleting old keys", _delete_retired_keys, node, node_dir))
                 nursery.start_soon(watch_control_directory, node)
                 nursery.start_soon(_ping_watchdog)
-                nursery.start_soon(collect_periodically, read_resident_bytes, partial(_expected_bytes, node))
+                nursery.start_soon(
+                    collect_periodically,
+                    read_resident_bytes,
+                    partial(_expected_bytes, node),
+                    node.control.idle.wait_for_checks,
+                )
                 if budget_bytes is None:
                     nursery.start_soon(
                         node.guard.wrap("memory budget", follow_daemon_budget, claim, node.memory)

@@ -380,7 +380,9 @@ class StorageNode:
             nursery.start_soon(self._repairer.run)
             nursery.start_soon(self._scrubber.run)
             evict = partial(evict_cold_fragments, self.disks, data_disks, self.host.owns)
-            nursery.start_soon(guard.wrap("page cache", evict, backend.is_memory_short))
+            nursery.start_soon(
+                guard.wrap("page cache", evict, backend.is_memory_short, self.control.idle.wait_for_checks)
+            )
             nursery.start_soon(guard.wrap("metadata copies", self._copier.run))
         if self._generations is not None:
             nursery.start_soon(self._generations.clear_restore_marks)

@@ -26,6 +26,8 @@ from blockstore.runtime.interfaces import Address, DiskIo, IncomingCall, Network
 from blockstore.runtime.roles import authorize_call
 
 INTERVAL_SECONDS = 2.0
+IDLE_CHECKS = 3
+"""An idle node pauses about this many seconds longer between rounds."""
 RETRY_SECONDS = 0.5
 TIMEOUT_SECONDS = 2.0
 
@@ -68,6 +70,8 @@ async def probe_data_ports(
     await control.started()
     while True:
         await clock.sleep_until(clock.now() + (RETRY_SECONDS if history.has_failures else INTERVAL_SECONDS))
+        if not history.has_failures and not control.is_relayed:  # A rotation is slow enough.
+            await control.idle.wait_for_checks(IDLE_CHECKS)
         links = control.heartbeats.links()
         # If heartbeats are relayed, a node that hears nothing answers no link probe, so it is not live here.
         peers = sorted((links.up if control.is_relayed else control.live_nodes()) - {control.me})

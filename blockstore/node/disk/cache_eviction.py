@@ -12,7 +12,7 @@ are never evicted, because a takeover replays them.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from itertools import islice
 
@@ -44,10 +44,12 @@ async def evict_cold_fragments(
     disks: Mapping[DiskId, DiskIo],
     is_owned: Callable[[VolumeId], bool],
     is_memory_short: Callable[[], bool],
+    pause_if_idle: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
 ) -> None:
     """Evict cold fragments on all disks of a node whenever memory is short, until canceled."""
     while True:
         await trio.sleep(POLL_SECONDS)
+        await pause_if_idle()
         for disk, store in list(stores.items()):  # a disk may be added during the loop
             if disk in disks:  # or removed
                 await _evict_from_disk(store.inventory, disks[disk], is_owned, is_memory_short)

@@ -12,7 +12,7 @@ import gc
 import logging
 import math
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, suppress
 
 import trio
@@ -101,11 +101,16 @@ def _freeze_survivors(phase: str, info: dict[str, int]) -> None:
         gc.freeze()
 
 
-async def collect_periodically(resident_bytes: Callable[[], int], expected_bytes: Callable[[], int]) -> None:
+async def collect_periodically(
+    resident_bytes: Callable[[], int],
+    expected_bytes: Callable[[], int],
+    pause_if_idle: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
+) -> None:
     """Collect the new objects regularly, and all objects after a leak. Run this in `short_collections`."""
     detector, trims = LeakDetector(), TrimSchedule()
     while True:
         await trio.sleep(COLLECT_SECONDS)
+        await pause_if_idle()
         gc.collect()
         with suppress(OSError):  # Measuring needs a free file descriptor.
             now, resident, expected = trio.current_time(), resident_bytes(), expected_bytes()

@@ -76,8 +76,8 @@ def test_store_client_copies_backup_and_migration(system, cluster, tmp_path):
         fs create {system}
         fs cp -r in {system}:/files
         backup init repository
-        backup create repository
-        backup restore repository --store restored
+        backup run repository
+        backup rebuild repository --store restored
         fs cp -r {system}:/files from-backup --store restored
         migrate {system} --to {cluster.location} --to-credentials {cluster.credentials} --finish --yes
         fs cp -r {system}:/files from-cluster {remote}"""

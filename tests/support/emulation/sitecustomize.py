@@ -25,7 +25,7 @@ F_FULLFSYNC, F_PUNCHHOLE = 51, 99
 MISSING_ON_MACOS = {
     os: """fdatasync posix_fadvise posix_fallocate POSIX_FADV_DONTNEED POSIX_FADV_WILLNEED listxattr getxattr
         setxattr removexattr sched_getaffinity sched_setaffinity O_PATH O_DIRECT O_TMPFILE O_NOATIME
-        RWF_NOWAIT memfd_create eventfd pipe2 splice copy_file_range getresuid getresgid pidfd_open""",
+        RWF_NOWAIT memfd_create eventfd pipe2 splice copy_file_range getresuid getresgid""",
     socket: "SO_PEERCRED TCP_KEEPIDLE TCP_USER_TIMEOUT TCP_QUICKACK TCP_CORK MSG_MORE SOCK_NONBLOCK",
     fcntl: "F_OFD_SETLK F_OFD_GETLK F_SETPIPE_SZ F_GETPIPE_SZ",
     mmap: "MADV_HUGEPAGE MAP_POPULATE",
