@@ -321,5 +321,5 @@ def test_programs_get_an_error_or_the_right_bytes(kept, store, tmp_path, number,
     finally:
         for program in programs.values():
             program.kill()
-    # A loss that only `close` has reported fails the unmount (docs/guides/mounts.md, "Crashes and upgrades").
+    # A loss that only `close` has reported fails the unmount (docs/reference/mounts.md, "Crashes").
     assert keeper.end() in ((0,) if number == signal.SIGTERM else (0, Unavailable.exit_code))
