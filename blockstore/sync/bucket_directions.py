@@ -18,6 +18,7 @@ from blockstore.sync.bucket_prefix import BucketOpener, BucketPrefix
 from blockstore.sync.content_comparison import file_opener, find_different
 from blockstore.sync.file_comparison import MTIME, SyncAttributes, format_mtime
 from blockstore.sync.filter_rules import INCLUDE_ALL, PathFilter
+from blockstore.sync.local_names import find_conflicts, refuse_conflicts, why_conflicting
 from blockstore.sync.local_target import TargetDirectory, plan_downloads
 from blockstore.sync.object_download import ObjectDownloader
 from blockstore.sync.object_transfer import (
@@ -204,6 +205,13 @@ class DownloadDirection:
                     SkippedEntry(self._source_prefix + name, f"copying it would modify {reason}", name)
                 )
                 del files[name]
+        conflicts = await run_in_thread(partial(find_conflicts, self._directory, files.keys))
+        for name in list(files) if conflicts else ():
+            if reason := why_conflicting(conflicts, name):
+                left_out.append(
+                    SkippedEntry(self._source_prefix + name, reason, name, requires_skip_option=True)
+                )
+                del files[name]
         return files, missing + left_out
 
     async def list_targets(
@@ -379,6 +387,7 @@ class CombinedDirection:
                 else:
                     collisions.append([_source_name(self._part_of[name], name), _source_name(part, name)])
         if self.has_folders:
+            await run_in_thread(partial(refuse_conflicts, self.target_name(""), merged.keys))
             for name, part in self._part_of.items():
                 for folder in map(str, PurePosixPath(name).parents):
                     if folder in merged:

@@ -8,13 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Literal
 
+from blockstore.runtime.loop.async_compat import run_in_thread
 from blockstore.sync.bucket_directions import SyncDirection
 from blockstore.sync.bucket_prefix import BucketOpener
 from blockstore.sync.extraneous import split_blocking, with_parents
 from blockstore.sync.file_comparison import SyncAttributes, compare_attributes
+from blockstore.sync.local_names import apply_spellings, find_spellings
 from blockstore.sync.reporting import OnSkippedEntry, ProgressReporter, SkippedEntry
 from blockstore.sync.synchronizer import ComparisonResult, SyncChange, SyncPlanner, sync_steps
 
@@ -91,6 +94,9 @@ class BucketPlan:
     extraneous: list[SyncChange]
     n_equal: int
     left_out: list[SkippedEntry]
+    spellings: Mapping[str, str] = field(
+        default_factory=dict
+    )  # local paths that the source spells differently
 
 
 async def plan_sync(
@@ -106,6 +112,9 @@ async def plan_sync(
         sources, left_out = await direction.list_sources(opener, progress)
         targets = await direction.list_targets(opener, sources, delete)
     progress.end()
+    spellings: dict[str, str] = {}
+    if delete and direction.has_folders:
+        spellings = await run_in_thread(partial(_respell_targets, direction, sources, targets))
     planner = BucketPlanner(
         direction.source, sources, targets, left_out, direction.reaches, by_checksum=by_checksum
     )
@@ -124,7 +133,21 @@ async def plan_sync(
         [SyncChange("removed", name, targets[name].size) for name in to_delete],
         len(sources) - len(changes),
         left_out,
+        spellings,
     )
+
+
+def _respell_targets(
+    direction: SyncDirection, sources: Mapping[str, SyncAttributes], targets: dict[str, SyncAttributes]
+) -> dict[str, str]:
+    """Change the keys of `targets` to the source's spelling of each local file, and return the spellings."""
+    unmatched = (name for name in targets if name not in sources)
+    spellings = find_spellings(direction.target_name(""), unmatched, sources)
+    for name, spelling in spellings.items():
+        attributes = targets.pop(name, None)
+        if attributes is not None and (spelling in sources or direction.reaches(name)):
+            targets[spelling] = attributes
+    return spellings
 
 
 async def execute_sync(
@@ -136,6 +159,8 @@ async def execute_sync(
     leave_out: OnSkippedEntry,
 ) -> None:
     """Copy and delete the entries in `plan`. `leave_out` receives each entry that fails on its own."""
+    if plan.spellings:
+        await run_in_thread(partial(apply_spellings, direction.target_name(""), plan.spellings))
     if not plan.changes and not plan.extraneous:
         return
     # In a bucket, a name can be both an object and a folder, so no object blocks a copy.

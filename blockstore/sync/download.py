@@ -175,6 +175,7 @@ class _TreeDownload:
         is_top: bool = False,
     ) -> None:
         """Copy the contents and attributes of the tree directory `path` into an existing local directory."""
+        entries = self._skip_conflicts(entries, into)
         unverified = {entry.stat().st_ino for entry in entries}  # A batch shows which files it has read.
 
         def write_small(name: str, result: tuple[SmallFileEntry, bytes] | None) -> None:
@@ -213,6 +214,16 @@ class _TreeDownload:
                 os.unlink(os.path.join(into, UNFINISHED_NAME))
         if not (self._replaces and self._filter.is_only_ancestor(path)):
             set_local_attributes(path, status, xattrs, self._on_skipped, into)
+
+    def _skip_conflicts(self, entries: Sequence[DownloadEntry], into: str) -> Sequence[DownloadEntry]:
+        """Report the entries whose local name belongs to another entry, and return the rest."""
+        from blockstore.sync import local_names  # A lazy import keeps startup fast.
+
+        conflicts = local_names.find_conflicts(into, lambda: (entry.name for entry in entries))
+        for entry in entries:
+            if reason := local_names.why_conflicting(conflicts, entry.name):
+                self._on_skipped(entry.path, OSError(errno.EINVAL, reason, entry.path))
+        return [entry for entry in entries if entry.name not in conflicts]
 
     def _report_renamed(self, path: str, unlisted: Collection[int]) -> None:
         """Report the vanished subdirectories that still exist under another name."""
@@ -390,7 +401,10 @@ def _has_attributes(path: str, expected: os.stat_result, xattrs: Mapping[str, by
 
 def _check_no_extra_entries(folder: str, names: Collection[str]) -> None:
     """Raise `FileExistsError` for extra entries: the earlier copy may have had another source."""
-    for name in sorted(set(os.listdir(folder)).difference(names)):
+    from blockstore.sync.local_names import find_spellings  # A lazy import keeps startup fast.
+
+    extra = set(os.listdir(folder)).difference(names)
+    for name in sorted(extra.difference(find_spellings(folder, extra, names))):
         raise exists_error(os.path.join(folder, name))
 
 

@@ -7,6 +7,7 @@ These rules hold for every adapter:
 
 - An entry that the filter excludes is never deleted.
 - Nothing is deleted below a source directory that cannot be read or has vanished.
+- An entry is not extraneous if the source has it under a spelling that the target treats as the same name.
 - An empty source never empties the target.
 - Entries are deleted only after the copy has finished, unless the copy needs their names.
 """
@@ -14,9 +15,11 @@ These rules hold for every adapter:
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum, auto
 from functools import lru_cache, partial
+from itertools import groupby
+from posixpath import basename, dirname
 from typing import Generic, Literal, NamedTuple, TypeVar
 
 from blockstore.sync.extraneous import Extraneous, nothing_to_copy, with_parents
@@ -61,6 +64,8 @@ class SyncPlanner(ABC, Generic[Entry]):
         self._source_name, self._has_filter = source_name, has_filter
         self._missing: set[str] = set()  # The topmost target paths that the source lacked.
         self._planned_names: dict[str, set[str]] = {}  # The source's names in their directories.
+        self.spellings: dict[str, str] = {}
+        """The source's spelling of the target paths that `find_extraneous` matched under another name."""
 
     @abstractmethod
     def list_source(self, directory: str) -> Mapping[str, Entry]:
@@ -88,6 +93,12 @@ class SyncPlanner(ABC, Generic[Entry]):
     @abstractmethod
     def describe(self, kind: Literal["added", "changed"], path: str, source: Entry) -> SyncChange:
         """Return the change that copies a source entry."""
+
+    def match_spellings(
+        self, directory: str, names: Iterable[str], sources: Iterable[str]
+    ) -> Mapping[str, str]:
+        """Map names in a target directory to the different source names that refer to the same entries."""
+        return {}
 
     def is_source_empty(self, top: Mapping[str, Entry]) -> bool:
         """Return True if there is nothing to copy. `top` holds the entries of the top source directory."""
@@ -129,8 +140,33 @@ class SyncPlanner(ABC, Generic[Entry]):
             sources = list_source(directory)
             return sources is not None and not (name in sources and self.is_selected(path, sources[name]))
 
-        missing = set(filter(is_still_missing, sorted(self._missing)))
+        missing: set[str] = set()
+        for directory, group in groupby(sorted(self._missing, key=dirname), dirname):
+            names = [basename(path) for path in group if is_still_missing(path)]
+            spellings = self._match_selected(directory, names, list_source(directory) or {})
+            missing.update(_join(directory, name) for name in names if name not in spellings)
         return [path for path in paths if not missing.isdisjoint(with_parents(path))]
+
+    def _match_selected(
+        self, directory: str, names: Iterable[str], sources: Mapping[str, Entry]
+    ) -> Mapping[str, str]:
+        selected = (
+            name for name, entry in sources.items() if self.is_selected(_join(directory, name), entry)
+        )
+        return self.match_spellings(directory, names, selected)
+
+    def _respelled_targets(
+        self, directory: str, sources: Mapping[str, Entry]
+    ) -> Iterator[tuple[str, str, Entry]]:
+        """Like `_selected_targets`, but yield each entry under the source's spelling, and record that."""
+        targets = self._list_target_if_present(directory) or {}
+        spellings = self._match_selected(
+            directory, (name for name in targets if name not in sources), sources
+        )
+        for path, name, target in self._selected_targets(directory, targets):
+            if name in spellings:
+                self.spellings[path] = _join(directory, spellings[name])
+            yield self.spellings.get(path, path), spellings.get(name, name), target
 
     def _has_missed_rename(self, directory: str, sources: Mapping[str, Entry]) -> bool:
         planned = self._planned_names[directory]
@@ -164,7 +200,7 @@ class SyncPlanner(ABC, Generic[Entry]):
         self, directory: str, sources: Mapping[str, Entry], extraneous: Extraneous
     ) -> None:
         """Recursively record target entries that the source lacks or that block the copy."""
-        for path, name, target in self._selected_targets(directory):
+        for path, name, target in self._respelled_targets(directory, sources):
             source = sources.get(name)
             if source is None or not self.is_selected(path, source):
                 if self.may_delete(path):
@@ -185,16 +221,18 @@ class SyncPlanner(ABC, Generic[Entry]):
             return [path]
         deletable: list[str] = []
         n_complete = 0
-        for child_path, _, child in self._selected_targets(path):
+        for child_path, _, child in self._selected_targets(path, self._list_target_if_present(path) or {}):
             paths = self._deletable_paths(child_path, child)
             n_complete += paths == [child_path]
             deletable += paths
         children = self._list_target_if_present(path)
         return [path] if children is not None and n_complete == len(children) else deletable
 
-    def _selected_targets(self, directory: str) -> Iterator[tuple[str, str, Entry]]:
+    def _selected_targets(
+        self, directory: str, targets: Mapping[str, Entry]
+    ) -> Iterator[tuple[str, str, Entry]]:
         """Yield the path, name and entry of each selected entry in a target directory."""
-        for name, target in (self._list_target_if_present(directory) or {}).items():
+        for name, target in targets.items():
             path = _join(directory, name)
             if self.is_selected(path, target):
                 yield path, name, target

@@ -25,6 +25,7 @@ from blockstore.sync.download import DownloadSource as TreeToRead
 from blockstore.sync.entry_filter import build_selection
 from blockstore.sync.extraneous import Extraneous
 from blockstore.sync.filter_rules import INCLUDE_ALL, PathFilter
+from blockstore.sync.local_names import apply_spellings, find_spellings, fold_name
 from blockstore.sync.protected import (
     STORE_IN_USE,
     StoreNotCopied,
@@ -95,6 +96,7 @@ class TreePlanner(SyncPlanner[os.stat_result]):
     """Plans a copy between a local directory and a directory of a file tree, in either direction.
 
     `is_equal` receives the status of a source file and of a target file. It returns True to skip the file.
+    `local_target` is the target directory of a download.
     """
 
     def __init__(
@@ -104,10 +106,20 @@ class TreePlanner(SyncPlanner[os.stat_result]):
         list_target: ListDirectory,
         selection: PathFilter,
         is_equal: Callable[[os.stat_result, os.stat_result], bool],
+        local_target: str | None = None,
     ) -> None:
         super().__init__(source_name, has_filter=bool(selection))
         self._list_source, self._list_target = list_source, list_target
         self._selection, self._is_equal = selection, is_equal
+        self._local_target = local_target
+
+    def match_spellings(
+        self, directory: str, names: Iterable[str], sources: Iterable[str]
+    ) -> Mapping[str, str]:
+        """Match the names that a local target does not distinguish. A tree distinguishes all names."""
+        if self._local_target is None:
+            return {}
+        return find_spellings(os.path.join(self._local_target, directory), names, sources)
 
     def list_source(self, directory: str) -> Mapping[str, os.stat_result]:
         """Return the status of each entry in a source directory, by name."""
@@ -237,21 +249,26 @@ def plan_mirror_download(
     spared = find_protected(target)
     protected = {os.path.relpath(path, target) for path in spared}
 
+    def key(path: str) -> str:
+        """Return a key for comparisons with protected paths, whose parents the planner may have respelled."""
+        return fold_name(path) if planner.spellings else path
+
     def list_local(folder: str) -> Mapping[str, os.stat_result]:
         entries = _list_local(target, folder) if os.path.isdir(target) else {}
+        hidden = set(map(key, protected))
         return {
-            name: status for name, status in entries.items() if os.path.join(folder, name) not in protected
+            name: status for name, status in entries.items() if key(os.path.join(folder, name)) not in hidden
         }
 
     def deletable(names: Iterable[str]) -> Iterator[str]:
         """Replace each directory that contains something protected by its other entries."""
         for name in names:
-            if any(path.startswith(f"{name}/") for path in protected):
+            if any(key(path).startswith(key(f"{name}/")) for path in protected):
                 yield from deletable(f"{name}/{child}" for child in list_local(name))
             else:
                 yield name
 
-    planner = TreePlanner(source, list_tree, list_local, selection, is_equal)
+    planner: TreePlanner = TreePlanner(source, list_tree, list_local, selection, is_equal, target)
     extraneous = planner.find_extraneous()
     extraneous = Extraneous(list(deletable(extraneous.blocking)), list(deletable(extraneous.others)))
 
@@ -266,7 +283,10 @@ def plan_mirror_download(
             path = _join_tree_path(source, folder)
             download_attributes(tree, path, os.path.join(target, folder), tree.stat(path), on_left_out)
 
-    copy = partial(copy_out, tree, source, target, on_progress, on_left_out, selection, replace=True)
+    def copy() -> Copied:
+        apply_spellings(target, planner.spellings)
+        return copy_out(tree, source, target, on_progress, on_left_out, selection, replace=True)
+
     mirror = TreeMirror(planner, extraneous, target, remove, copy, finish)
     mirror.spared = spared
     return mirror

@@ -7,6 +7,7 @@ import stat
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
 
 from blockstore.backup.compare import find_differing
@@ -17,13 +18,14 @@ from blockstore.backup.restore.bucket import ObjectSelection
 from blockstore.backup.restore.plan import OnStep
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest
 from blockstore.sync.file_comparison import parse_mtime
+from blockstore.sync.local_names import find_conflicts, why_conflicting
 from blockstore.sync.local_target import TargetDirectory, is_folder_marker, unsafe_path_reason
 
 
 class DirectoryRestore:
     """Restores objects as files under `target`. Each file appears atomically.
 
-    Objects that are corrupt or whose names are not valid paths are skipped, and listed in `problems`.
+    Objects that are corrupt or whose names cannot be stored are skipped, and listed in `problems`.
     """
 
     def __init__(self, selection: ObjectSelection, target: Path, on_progress: OnStep) -> None:
@@ -36,7 +38,7 @@ class DirectoryRestore:
         for item in self._selection.list_objects():
             if is_folder_marker(item.name, item.size):
                 continue
-            if reason := unsafe_path_reason(self._components_of(item)):
+            if reason := self._why_skipped(item):
                 self.problems.append((item.name, reason))
             else:
                 yield item
@@ -46,7 +48,7 @@ class DirectoryRestore:
         existing = (
             item
             for item in self._selection.list_objects()
-            if not unsafe_path_reason(self._components_of(item)) and _is_replaceable(self._path_of(item))
+            if not self._why_skipped(item) and _is_replaceable(self._path_of(item))
         )
         for item in self._find_differing(existing, lambda item: None):
             yield self._path_of(item)
@@ -56,6 +58,19 @@ class DirectoryRestore:
         with TargetDirectory(self._target) as directory:
             differing = self._find_differing(self.list_files(), lambda item: self._on_progress(1, item.size))
             self._write_files(differing, directory, on_replacing)
+
+    def _why_skipped(self, item: BackedUpObject) -> str:
+        parts = self._components_of(item)
+        return unsafe_path_reason(parts) or why_conflicting(self._conflicts, "/".join(parts))
+
+    @cached_property
+    def _conflicts(self) -> dict[str, str]:
+        def list_paths() -> Iterator[str]:
+            for parts in map(self._components_of, self._selection.list_objects()):
+                if not unsafe_path_reason(parts):
+                    yield "/".join(parts)
+
+        return find_conflicts(self._target, list_paths)
 
     def _find_differing(
         self, items: Iterator[BackedUpObject], on_equal: Callable[[BackedUpObject], None]

@@ -73,6 +73,7 @@ from blockstore.models.object_history import VersionId
 from blockstore.objects.file_mode import ENCODING
 from blockstore.objects.object_file import ObjectWriter, TextObjectWriter
 from blockstore.objects.part_writer import UploadTarget
+from blockstore.sync.local_names import find_conflicts, why_conflicting
 
 # --- The mapping that `get_mapper` returns. Neither its root nor its keys are patterns.
 
@@ -457,6 +458,11 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
                     f"{source!r} would be written outside the target directory. Rename it first."
                 )
         check_collisions(located, self.isfile)
+        conflicts = find_conflicts(
+            "/", lambda: (path.lstrip("/") for _, path in located if isinstance(path, str))
+        )
+        if name := min(conflicts, default=""):
+            raise OSError(errno.EINVAL, why_conflicting(conflicts, name), f"/{name}")
         download(self, pairs, listed, callback, options)
 
     def get_file(

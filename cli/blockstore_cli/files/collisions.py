@@ -36,6 +36,19 @@ def find_collisions(entries: Iterable[tuple[str, SourceEntry]], *, merge: bool) 
             yield [entry.path for entry in candidates]
 
 
+def list_merged_paths(entries: Iterable[tuple[str, SourceEntry]]) -> Iterator[str]:
+    """Yield the relative paths in the target directories to which several sources contribute."""
+    by_name: dict[str, dict[Hashable, SourceEntry]] = {}
+    for name, entry in entries:
+        by_name.setdefault(name, {}).setdefault(entry.identity, entry)
+    for name, distinct in by_name.items():
+        yield name
+        directories = [entry for entry in distinct.values() if entry.is_directory]
+        if len(directories) > 1:
+            children = (child for entry in directories for child in entry.read_children())
+            yield from (f"{name}/{path}" for path in list_merged_paths(children))
+
+
 def refuse_collisions(collisions: Iterable[Sequence[str]]) -> None:
     """List the colliding sources and raise InvalidRequest, if there are any."""
     descriptions = [" and ".join(map(escape_name, paths)) for paths in collisions]

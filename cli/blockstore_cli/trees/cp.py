@@ -20,6 +20,7 @@ from blockstore.errors import AlreadyExists, BlockStoreError, FileChanged, Inval
 from blockstore.formatting import escape_name, format_size
 from blockstore.sync.download import OnProgress, OnSkipped, copy_file_out, copy_out, is_per_file_error
 from blockstore.sync.filter_rules import PathFilter
+from blockstore.sync.local_names import refuse_conflicts
 from blockstore.sync.protected import check_target
 from blockstore.sync.reporting import SkippedEntry
 from blockstore.sync.synchronizer import SyncChange
@@ -33,7 +34,7 @@ from blockstore.sync.tree_sync import (
 from blockstore.sync.upload import copy_file, copy_in, copy_stream
 from blockstore.sync.walker import list_directory
 from blockstore_cli.address import is_object_address
-from blockstore_cli.files.collisions import SourceEntry, find_collisions, refuse_collisions
+from blockstore_cli.files.collisions import SourceEntry, find_collisions, list_merged_paths, refuse_collisions
 from blockstore_cli.files.copy_messages import CHANGE_SYMBOLS, format_deletion_prompt
 from blockstore_cli.files.filter_options import (
     FilteringCommand,
@@ -484,6 +485,7 @@ class TreeCopyPlan:
                     tree, tree_path.path, stat_result, Path(target, name), selection.for_subdirectory(name)
                 )
         self._refuse_collisions(entries)
+        refuse_conflicts(target, partial(list_merged_paths, entries))
 
     def _add_from_tree(
         self,
