@@ -22,7 +22,7 @@ from datetime import date
 from pathlib import Path
 
 from benchmarks import ceph_cluster
-from benchmarks.markdown import paragraph
+from benchmarks.markdown import drop_columns, paragraph
 from blockstore_cli.bench.markdown_report import source_version
 
 SECTIONS = {
@@ -63,6 +63,15 @@ SECTIONS = {
     "start": "command_start:measure",
 }
 UNPUBLISHED = {
+    "cluster",
+    "coded",
+    "heartbeats",
+    "open",
+    "dataset",
+    "s3",
+    "mirror",
+    "migrate",
+    "versioning",
     "claims",
     "large",
     "large_mount",
@@ -75,6 +84,12 @@ UNPUBLISHED = {
     "start",
 }
 """Sections for developers, which run only with `--only`."""
+SUBSECTIONS = {"ceph_encrypted", "ceph_link", "ceph_aged", "scaling"}
+DIAGNOSTIC_COLUMNS = {
+    "Slowest / fastest", "Control plane commits", "For idle volumes that did not move", "Volumes per node",
+    "Throttled periods by daemon",
+}  # fmt: skip
+"""These appear only in the saved sections."""
 PROGRAMS = ("restic", "borg", "qemu-nbd", "nbdcopy", "minio", "weed", "strace", *ceph_cluster.PROGRAMS)
 LOAD_MAX = 0.5
 SAVED = Path(__file__).parents[1] / "build" / "benchmarks"
@@ -99,13 +114,16 @@ def introduction() -> str:
             ),
             paragraph(
                 """**The client and all nodes shared this one machine.** They competed for its cores and its
-                disk, and there was no network latency. In "Objects and block devices", the comparisons with
+                disk, and there was no network latency. In the comparisons with
                 Ceph, and wherever a section says so, the client is *remote*: with `BLOCKSTORE_REMOTE=1`, all
                 processes use TCP and none reads another's files. In the other sections, the client uses Unix
                 sockets and can read the nodes' files directly, so expect lower read rates from another
                 machine."""
             ),
-            "Each figure is a median. The lowest and highest results follow in parentheses.",
+            paragraph(
+                """Each figure is a median. The lowest and highest results follow in parentheses.
+                `python -m benchmarks --help` lists further measurements, such as mirroring and versioning."""
+            ),
         ]
     )
 
@@ -135,9 +153,8 @@ def write_page(output: Path, saved: Path) -> list[str]:
             run_section(name, file)
     failed = [name for name, file in files.items() if not file.exists()]
     if not failed:
-        output.write_text(
-            "\n\n".join([introduction(), *(file.read_text() for file in files.values())]) + "\n"
-        )
+        sections = ("#" * (name in SUBSECTIONS) + file.read_text() for name, file in files.items())
+        output.write_text(drop_columns("\n\n".join([introduction(), *sections]), DIAGNOSTIC_COLUMNS) + "\n")
     return failed
 
 

@@ -107,8 +107,8 @@ def format_section(theirs: Rates, ours: Rates, version: str, seconds: int) -> st
         f"""Six OSDs of Ceph {version} and six blockstore nodes take turns on loopback, in {n_rounds} rounds
         of {seconds} s per workload. Only one side's daemons run at a time. Both clients use TCP without
         encryption or authentication, and neither reads the daemons' files or caches data. blockstore is
-        slower in {n_behind} of {len(rows)} workloads, whose ratios are bold. The rates are medians, and the
-        last column divides blockstore's slowest run by its fastest. Command: `python -m benchmarks.ceph`.""",
+        slower in {n_behind} of {len(rows)} workloads, whose ratios are bold. The rates are medians.
+        Command: `python -m benchmarks.ceph`.""",
         results,
         paragraph(
             f"""Both sides do the same work. Every write is durable before it is acknowledged. Puts create new

@@ -245,7 +245,7 @@ def measure_routes(
     return rows, epoch_rows
 
 
-def measure(n_files: int = N_FILES) -> str:
+def measure(n_files: int = N_FILES, *, with_epochs: bool = False) -> str:
     tables, epoch_tables = [], []
     runs = [f"Run {number + 1}" for number in range(N_ROUNDS)]
     header = [
@@ -274,13 +274,15 @@ def measure(n_files: int = N_FILES) -> str:
         evicted pages that it read again during the second epoch. One evicted page costs a whole file.
         The nodes' counters are not read simultaneously, so background traffic can distort a figure, even to
         below zero."""
-    return section("Reading one volume", method, *tables, paragraph(epochs), *epoch_tables)
+    if with_epochs:
+        tables += paragraph(epochs), *epoch_tables
+    return section("Reading one volume", method, *tables)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.read_routes", description=__doc__)
     parser.add_argument("--files", type=int, default=N_FILES)
-    print(measure(parser.parse_args().files))
+    print(measure(parser.parse_args().files, with_epochs=True))
 
 
 if __name__ == "__main__":

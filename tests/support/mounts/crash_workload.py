@@ -3,8 +3,7 @@
 Usage: `crash_workload KIND DIRECTORY STATE_DIR SEED`. A program prints "started", and then "succeeded" or
 "failed" for each round. When its input ends, it runs a round that must succeed, and checks its files.
 
-A round may fail only if the server was replaced, and only as docs/guides/mounts.md describes under "Crashes
-and upgrades" and "Databases and shared memory".
+A round may fail only if the server was replaced, and only as docs/reference/mounts.md describes.
 """
 
 from __future__ import annotations
