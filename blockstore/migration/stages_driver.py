@@ -146,14 +146,18 @@ class VolumeMove:
             self._progress("copying", self._n_keys + progress.n_keys, self._n_bytes + progress.copied_bytes)
 
         await add_late_names(await fetch_snapshots(self._source, REQUEST_SECONDS), self._target)
-        cycle = await run_cycle(
-            self._source,
-            self._target,
-            window=window,
-            progress=report,
-            delete_snapshots_after=0.0,
-            compare=self._create_comparison().is_equal,
-        )
+        try:
+            cycle = await run_cycle(
+                self._source,
+                self._target,
+                window=window,
+                progress=report,
+                delete_snapshots_after=0.0,
+                compare=self._create_comparison().is_equal,
+            )
+        except PreconditionFailed:
+            await self._confirm_pair()  # If another command has intervened, the copier's advice is wrong.
+            raise
         self._n_keys += cycle.n_keys
         self._n_bytes += cycle.fetched_bytes
         await self._copy_settings()

@@ -44,11 +44,18 @@ def check_replaceable(
 
 
 def find_neighbors(published: int, source: Sequence[SnapshotRecord]) -> list[SnapshotRecord]:
-    """Return the source's lasting snapshots that most likely equal a state: the nearest on each side."""
-    lasting = [record for record in source if record.created and (is_own(record) or is_named(record))]
-    lasting.sort(key=lambda record: record.sequence)
-    n_earlier = sum(record.sequence < published for record in lasting)
-    return lasting[max(0, n_earlier - 1) : n_earlier + 1]
+    """Return the source's named snapshots that most likely equal a state: the nearest on each side."""
+    named = sorted(filter(is_named, source), key=lambda record: record.sequence)
+    n_earlier = sum(record.sequence < published for record in named)
+    return named[max(0, n_earlier - 1) : n_earlier + 1]
+
+
+def find_current(role: RoleState, source: Sequence[SnapshotRecord]) -> SnapshotRecord | None:
+    """Return a copier's snapshot of the source's present state. The cycle would delete an older one."""
+    since = role.published or role.changed
+    return next(
+        (record for record in filter(is_own, source) if record.created and record.sequence >= since), None
+    )
 
 
 def needs_evidence(source: RoleState, mirror: RoleState) -> bool:

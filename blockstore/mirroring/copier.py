@@ -164,15 +164,18 @@ class _Cycle:
         if self._compare is None:
             return False
         session, published = self._source.session, self._role.published
-        candidates = continuity.find_neighbors(published, records)
-        if not role.is_read_only:
-            name = snapshots.new_cycle_name(session.cluster.rng)
-            candidates.append(await session.request(SnapshotCreate(name), REQUEST_SECONDS))
-        for candidate in candidates:
-            if await self._compare(candidate.sequence, published):
-                self._equal[published] = candidate
+        for named in continuity.find_neighbors(published, records):
+            if await self._compare(named.sequence, published):
+                self._equal[published] = named
                 return True
-        return False
+        current = continuity.find_current(role, records)
+        if current is None and not role.is_read_only:
+            name = snapshots.new_cycle_name(session.cluster.rng)
+            current = await session.request(SnapshotCreate(name), REQUEST_SECONDS)
+        if current is None or not await self._compare(current.sequence, published):
+            return False
+        self._equal[published] = current
+        return True
 
     async def _follow_snapshots(self, listing: SourceListing, local: Sequence[SnapshotRecord] = ()) -> None:
         """Apply the source's holds, deletions and names to the mirror's snapshots."""

@@ -25,7 +25,7 @@ from blockstore.errors import (
 from blockstore.ids import MiB
 from blockstore.runtime.file_creation import create_directories, create_file
 from blockstore.runtime.interfaces import Buffer
-from blockstore.runtime.machine.portability import sync_data, sync_file
+from blockstore.runtime.machine.portability import is_system_name, sync_data, sync_file
 
 TEMPORARY_PREFIX = ".part-"
 """The name prefix of temporary files."""
@@ -142,13 +142,15 @@ class DirectoryStore:
             raise _translate_error(self.directory / folder, error) from error
 
     def _walk(self, folder: str) -> Iterator[StoredFile]:
-        """Yield the files below `folder` recursively, skipping temporary ones."""
+        """Yield the files below `folder` recursively, skipping temporary ones and the system's."""
         try:
             entries = os.scandir(self.directory / folder)
         except (FileNotFoundError, NotADirectoryError):
             return
         with entries:
             for entry in entries:
+                if is_system_name(entry.name):
+                    continue
                 name = f"{folder}/{entry.name}" if folder else entry.name
                 if entry.is_dir(follow_symlinks=False):
                     yield from self._walk(name)

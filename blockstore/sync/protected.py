@@ -19,6 +19,7 @@ from types import MappingProxyType
 
 from blockstore.errors import InvalidRequest
 from blockstore.runtime.disk.directory_lock import LOCK_NAME
+from blockstore.runtime.machine.portability import is_system_name
 from blockstore.sync.walker import walk
 
 STORE_IN_USE = "the directory of a store that is in use"
@@ -125,7 +126,7 @@ def _is_store_in_use(directory: str) -> bool:
         return True
     if _is_disk_in_use(f"{directory}/disk"):  # an embedded store's further directories hold only this
         with suppress(OSError):
-            return set(os.listdir(directory)) <= {"disk", "lost+found"}
+            return all(name == "disk" or is_system_name(name) for name in os.listdir(directory))
     return False
 
 

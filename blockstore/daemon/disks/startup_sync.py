@@ -25,6 +25,7 @@ from blockstore.runtime.disk.directory_lock import LOCK_NAME
 from blockstore.runtime.disk.file_sync import SyncCache
 from blockstore.runtime.disk.real_disk import translate_os_error
 from blockstore.runtime.interfaces import DiskIo
+from blockstore.runtime.machine.portability import SYSTEM_NAMES
 
 log = logging.getLogger("blockstore.daemon")
 
@@ -32,7 +33,7 @@ CLOSING_SECONDS_MAX = 3.0
 """The time that a close spends on syncing files before it gives up the marker."""
 
 _CACHE_BYTES_MAX = 1 << 20
-_IGNORED = (LOCK_NAME, MARKER, CACHE, "lost+found")
+_IGNORED = (LOCK_NAME, MARKER, CACHE, *SYSTEM_NAMES)
 
 
 def _open_without_links(path: str, flags: int) -> int:

@@ -30,13 +30,12 @@ from blockstore.node.disk.slots_driver import FOLDER
 from blockstore.runtime.disk.directory_lock import LOCK_NAME
 from blockstore.runtime.file_creation import create_directories, create_temporary_file
 from blockstore.runtime.interfaces import Address, host_port
-from blockstore.runtime.machine.portability import sync_file
+from blockstore.runtime.machine.portability import is_system_name, sync_file
 
 VERSION = 1
 CONTROL = "control"
 DISK_SUBDIRECTORY = "disk"
 """The name of the disk subdirectory in each directory of an embedded store that has several."""
-LOST_AND_FOUND = "lost+found"
 LOOPBACK = ("127.0.0.1", "::1", "localhost")
 READER = "reader"
 """The client name that requests the role `read` from an embedded store."""
@@ -236,9 +235,9 @@ def path_exists(path: Path) -> bool:
 
 
 def list_names(path: Path) -> set[str]:
-    """Return the names in a directory, except `lost+found`. Raise `FileRefused` if access is denied."""
+    """Return the names in a directory, except the system's. Raise `FileRefused` if access is denied."""
     try:
-        return {entry.name for entry in path.iterdir()} - {LOST_AND_FOUND}
+        return {entry.name for entry in path.iterdir() if not is_system_name(entry.name)}
     except FileNotFoundError:  # Another process created the directory and then gave up.
         return set()
     except PermissionError as error:

@@ -30,6 +30,7 @@ from blockstore.errors import InvalidRequest
 from blockstore.runtime.loop.deferred_signals import defer_signals
 from blockstore.runtime.loop.idle_clock import activity_callback
 from blockstore.runtime.loop.step import current_step
+from blockstore.runtime.machine.portability import IS_MACOS
 
 Work = Callable[[], None]
 
@@ -226,11 +227,23 @@ class _UnlockingIoManager:
         self._loop.version += 1
         self._lock.release()
         try:
-            return self._inner.get_events(timeout)
+            events = self._inner.get_events(timeout)
         finally:
             with self._gate:
                 self._lock.acquire()
             self._loop.version += 1
+        return self._drop_unawaited(events) if IS_MACOS else events
+
+    def _drop_unawaited(self, events: Any) -> Any:
+        """Remove the kqueue events whose waits an inline call has just canceled. trio would fail on them."""
+        inner = self._inner
+        if not hasattr(inner, "_kqueue"):
+            return events
+        return [
+            event
+            for event in events
+            if event.ident == inner._force_wakeup_fd or (event.ident, event.filter) in inner._registered
+        ]
 
 
 _INLINE_LOOP: Final = trio.lowlevel.RunVar[InlineLoop | None]("lent", default=None)

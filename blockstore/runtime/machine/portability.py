@@ -12,6 +12,7 @@ import mmap
 import os
 import resource
 import socket
+import stat
 import struct
 import sys
 import termios
@@ -32,6 +33,13 @@ SOCKET_PATH_BYTES_MAX: Final = 103 if IS_MACOS else 107
 DESCRIPTORS_MAX: Final = 10_240 if IS_MACOS else sys.maxsize
 """macOS can refuse a soft limit above OPEN_MAX, even if the hard limit is infinite."""
 
+TCP_KEEPIDLE: Final[int] = getattr(socket, "TCP_KEEPALIVE" if IS_MACOS else "TCP_KEEPIDLE")
+
+SYSTEM_NAMES: Final = frozenset(
+    {"lost+found", ".DS_Store", ".fseventsd", ".Spotlight-V100", ".TemporaryItems", ".Trashes"}
+)
+"""What mkfs and macOS put into a directory that its user takes for empty."""
+
 # From linux/falloc.h.
 _KEEP_SIZE, _PUNCH_HOLE = 1, 2
 # From Apple's fcntl.h, unistd.h, xattr.h, un.h, ucred.h and socket.h.
@@ -51,6 +59,16 @@ def _call_c(name: str, *args: object) -> int:
         if (code := ctypes.get_errno()) != errno.EINTR:
             raise OSError(code, os.strerror(code))
     return int(result)
+
+
+def is_system_name(name: str) -> bool:
+    """Return True for `SYSTEM_NAMES`, and for the files in which macOS keeps attributes on foreign disks."""
+    return name in SYSTEM_NAMES or name.startswith("._")
+
+
+def is_disk(path: str, mode: int) -> bool:
+    """Return True for a block device, and for a raw disk of macOS, which is a character device."""
+    return stat.S_ISBLK(mode) or (stat.S_ISCHR(mode) and os.path.realpath(path).startswith("/dev/rdisk"))
 
 
 # --- durability

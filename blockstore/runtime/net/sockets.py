@@ -19,7 +19,13 @@ from blockstore.errors import AddressInUse
 from blockstore.ids import KiB, MiB
 from blockstore.runtime.file_creation import chown_socket
 from blockstore.runtime.loop.lazy_trio import trio
-from blockstore.runtime.machine.portability import IS_MACOS, peer_process, read_send_queue_bytes, short_path
+from blockstore.runtime.machine.portability import (
+    IS_MACOS,
+    TCP_KEEPIDLE,
+    peer_process,
+    read_send_queue_bytes,
+    short_path,
+)
 from blockstore.runtime.net.name_lookup import resolve_host
 from blockstore.runtime.net.tls_stream import Stream, TlsStream, socket_of
 
@@ -45,7 +51,8 @@ async def connect_tcp(host: str, port: int) -> socket.socket:
         except OSError as error:
             last_error = error
         else:
-            tune_tcp(sock)
+            with suppress(OSError):  # macOS refuses options after a reset, which the first read reports.
+                tune_tcp(sock)
             return sock
     assert last_error is not None  # `resolve_host` returns at least one address or raises
     raise last_error
@@ -229,9 +236,8 @@ def tune_tcp(sock: socket.socket) -> None:
     if not IS_MACOS:
         with suppress(OSError):  # Linux before 6.15
             sock.setsockopt(socket.IPPROTO_TCP, _TCP_RTO_MAX_MS, RETRANSMIT_MS_MAX)
-    if hasattr(socket, "TCP_KEEPIDLE"):
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 10)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+    sock.setsockopt(socket.IPPROTO_TCP, TCP_KEEPIDLE, 10)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
 
 
 def allow_backpressure(stream: Stream) -> None:

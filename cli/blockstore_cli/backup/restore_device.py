@@ -27,6 +27,7 @@ from blockstore.backup.restore.target import create_device, fetch_volume
 from blockstore.backup.volume import BackupVolume
 from blockstore.errors import Corrupt
 from blockstore.formatting import format_size
+from blockstore.runtime.machine.portability import is_disk
 from blockstore_cli.address import is_object_address, parse_writable_address
 from blockstore_cli.backup.replaced_files import confirm_replacing, report_replacing
 from blockstore_cli.output import ProgressLine, confirm, print_notice, print_result
@@ -85,7 +86,7 @@ def _holds_data(path: str) -> bool:
         status = os.stat(path)
     except OSError:
         return False
-    return stat.S_ISBLK(status.st_mode) or (stat.S_ISREG(status.st_mode) and status.st_size > 0)
+    return is_disk(path, status.st_mode) or (stat.S_ISREG(status.st_mode) and status.st_size > 0)
 
 
 def _report_holes(holes: list[UnreadableRange]) -> None:

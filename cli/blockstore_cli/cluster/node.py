@@ -107,7 +107,8 @@ def node() -> None:
     "--accept-empty-disks",
     is_flag=True,
     help=(
-        "Use an empty disk directory as a new disk. Without this option, the node assumes that an empty "
+        "Use an empty disk directory as a new disk, even if the old one had the last copy of some data. "
+        "Without this option, the node assumes that an empty "
         "disk directory outside DIRECTORY is not mounted, and refuses to start."
     ),
 )

@@ -16,6 +16,7 @@ from typing import Final
 import blockstore
 from blockstore.daemon.setup.node_directory import sync_directory
 from blockstore.errors import InvalidRequest, NotFound, of_path
+from blockstore.runtime.machine.portability import SYSTEM_NAMES
 from blockstore_cli.output import print_notice
 
 STORE: Final = "store"
@@ -112,7 +113,7 @@ def _read_required(values: Mapping[str, str], name: str) -> str:
 def _check_volume(data: Path) -> None:
     """Refuse a volume that holds other data, which an empty store would seem to have lost."""
     try:
-        entries = {path.name for path in data.iterdir()} - {"lost+found"}
+        entries = {path.name for path in data.iterdir()} - SYSTEM_NAMES
     except OSError as error:
         raise of_path(error, str(data)) from None
     if ".minio.sys" in entries:

@@ -1,5 +1,7 @@
 """An earlier copy keeps its state as a snapshot, unless the source has an equal one. Previews and advice."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 
 import blockstore
@@ -71,6 +73,17 @@ def test_snapshot_that_is_deleted_during_the_comparison_is_no_proof(source, targ
     bucket.snapshot("before")
     bucket.delete("key")
     monkeypatch.setattr(VolumeComparison, "is_equal", delete_afterward)
+    check_kept(source, target)
+
+
+def test_failed_comparisons_leave_one_snapshot_which_is_no_proof_later(source, target, bucket, monkeypatch):
+    monkeypatch.setattr(VolumeComparison, "is_equal", AsyncMock(side_effect=blockstore.Busy("a test")))
+    for _ in range(3):
+        with pytest.raises(blockstore.Busy):
+            source.migrate(target)
+    assert len(bucket.snapshots()) == 1
+    monkeypatch.undo()
+    bucket.delete("key")
     check_kept(source, target)
 
 

@@ -2,12 +2,18 @@
 
 import os
 import random
+import stat
 import subprocess
 import sys
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
+import blockstore
+from blockstore.runtime.loop import inline_loop
+from blockstore.runtime.machine.portability import is_disk
 from blockstore_cli.linux_only import ALTERNATIVES
+from tests.support.command_line import command as command
 from tests.support.doc_examples import BLOCK
 from tests.support.local_files import read_files, write_files
 from tests.support.paths import ROOT
@@ -106,3 +112,37 @@ def test_windows_gets_one_sentence():
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     [line] = result.stderr.splitlines()
     assert (result.returncode, "WSL 2" in line) == (1, True)
+
+
+def test_files_of_the_finder_change_nothing(command, tmp_path, monkeypatch):
+    def browse():
+        for folder, _, _ in os.walk(tmp_path):
+            write_files(folder, {".DS_Store": b"view", "._.DS_Store": b"attributes"})
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("BLOCKSTORE", str(tmp_path / "data"))
+    monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", "a passphrase for the test")
+    for name in ("data", "repository", "empty"):
+        os.mkdir(name)
+    browse()
+    with blockstore.open("data") as store:
+        store.create_bucket("bucket").put("key", b"value")
+        store.create_file_tree("tree").write("/key", b"value")
+    for action in ("init", "run", "verify", "run"):
+        command("backup", action, "repository")
+        browse()
+    assert command.run("cp", "-r", "--delete", "--yes", "empty", "bucket:").code
+    assert command.run("fs", "cp", "-r", "--delete", "--yes", "empty/", "tree:/").code
+    with blockstore.open("data") as store:
+        assert store.bucket("bucket").get("key") == store.file_tree("tree").read("/key") == b"value"
+
+
+def test_inline_loop_drops_kqueue_events_that_nobody_awaits(monkeypatch):
+    monkeypatch.setattr(inline_loop, "IS_MACOS", True)
+    events = [Mock(ident=fd, filter=-1) for fd in (3, 4, 5)]
+    manager = Mock(get_events=lambda _: events, _force_wakeup_fd=3, _registered={(4, -1): "task"})
+    assert inline_loop._UnlockingIoManager(manager, MagicMock()).get_events(0) == events[:2]
+
+
+def test_raw_disk_counts_as_a_disk():
+    assert [is_disk(path, stat.S_IFCHR) for path in ("/dev/rdisk4", "/dev/null")] == [True, False]

@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -71,6 +72,15 @@ def test_reopening_syncs_only_what_has_changed(small, synced):
     synced.clear()
     reopen(small.rename(small.with_name("moved")))
     assert small.parent in synced
+
+
+def test_change_time_in_the_future_proves_no_clock_tick(monkeypatch):
+    stamps = {"now": 5, "future": 10**30}
+    with monkeypatch.context() as patch:
+        patch.setattr(file_sync, "try_sync_paths", lambda _: True)
+        patch.setattr(file_sync, "os", Mock(stat=lambda name: Mock(st_ctime_ns=stamps[name])))
+        assert (cache := file_sync.SyncCache()).try_sync(list(stamps))
+    assert not cache.durable
 
 
 def test_entry_of_the_current_clock_tick_is_synced_again(tmp_path, synced):

@@ -114,6 +114,7 @@ def audit(event, arguments):
 
 
 def emulate_macos():
+    socket.TCP_KEEPALIVE = socket.TCP_KEEPIDLE
     for module, names in MISSING_ON_MACOS.items():
         for name in names.split():
             vars(module).pop(name, None)
