@@ -10,9 +10,11 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain
 from typing import Literal
 
 from blockstore.runtime.loop.async_compat import run_in_thread
+from blockstore.runtime.machine.portability import is_system_name
 from blockstore.sync.bucket_directions import SyncDirection
 from blockstore.sync.bucket_prefix import BucketOpener
 from blockstore.sync.extraneous import split_blocking, with_parents
@@ -74,8 +76,8 @@ class BucketPlanner(SyncPlanner[SyncAttributes]):
         return self._is_in_scope(path) and self._skipped.isdisjoint(with_parents(path))
 
     def is_source_empty(self, top: Mapping[str, SyncAttributes]) -> bool:
-        """Return True if the source has no entries, not even skipped ones, apart from `lost+found`."""
-        return not top and self._skipped <= {"lost+found"}
+        """Return True if the source has no entries, not even skipped ones, apart from the system's."""
+        return all(is_system_name(path.partition("/")[0]) for path in chain(top, self._skipped))
 
     def compare(self, source: SyncAttributes, target: SyncAttributes) -> ComparisonResult:
         """Compare a source and a target entry by their attributes."""

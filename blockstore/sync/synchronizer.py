@@ -22,6 +22,7 @@ from itertools import groupby
 from posixpath import basename, dirname
 from typing import Generic, Literal, NamedTuple, TypeVar
 
+from blockstore.runtime.machine.portability import is_system_name
 from blockstore.sync.extraneous import Extraneous, nothing_to_copy, with_parents
 from blockstore.trees.metadata import list_if_present
 
@@ -102,8 +103,9 @@ class SyncPlanner(ABC, Generic[Entry]):
 
     def is_source_empty(self, top: Mapping[str, Entry]) -> bool:
         """Return True if there is nothing to copy. `top` holds the entries of the top source directory."""
-        # A freshly formatted disk has only lost+found.
-        return not any(name != "lost+found" and self.is_selected(name, entry) for name, entry in top.items())
+        return not any(
+            not is_system_name(name) and self.is_selected(name, entry) for name, entry in top.items()
+        )
 
     def find_changes(self) -> Iterator[tuple[SyncChange, ComparisonResult]]:
         """Yield the selected source entries that are not known to be equal in the target, sorted by name."""

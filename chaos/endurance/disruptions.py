@@ -17,6 +17,7 @@ import trio
 from blockstore import aio
 from blockstore.daemon.local_cluster import LocalNode
 from blockstore.errors import QuorumLost, Unavailable
+from chaos.endurance.blackouts import BlackoutLog
 from chaos.endurance.profile import ADDED_HOST, REPLACEMENT_HOST
 from chaos.endurance.report import EnduranceReport
 from chaos.endurance.site import ModestCluster
@@ -88,7 +89,12 @@ class Disruptions:
 
     async def _inject(self, fault: Fault, node: LocalNode) -> None:
         self._report.mark(f"{fault.kind} on node {node.node} for {fault.hold:.1f} s")
+        blackouts = BlackoutLog(self._site.cluster.directory)
+        if fault.kind == "blackout":
+            blackouts.toggle()
         await self._faults.inject(fault, node)
+        if fault.kind == "blackout":
+            blackouts.toggle()
         await self._faults.restart_exited()
         await self._recovery.wait_until_live()
         await self._recovery.wait_until_readmitted()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 
 import blockstore
+from chaos.endurance.blackouts import BlackoutLog
 from chaos.endurance.gateways import MOUNTS
 from chaos.endurance.profile import PROTECTED_VOLUMES
 from chaos.endurance.programs import BLOCKSTORE, run_program
@@ -48,4 +49,6 @@ class BackupUser(EnduranceUser):
 
     def _run(self, command: str, *arguments: object) -> None:
         repository = self.settings.directory / "repository"
-        run_program(*self.settings.source, *BLOCKSTORE, "backup", command, repository, *arguments)
+        BlackoutLog(self.settings.directory).run(
+            lambda: run_program(*self.settings.source, *BLOCKSTORE, "backup", command, repository, *arguments)
+        )

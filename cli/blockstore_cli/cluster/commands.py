@@ -364,7 +364,7 @@ def recover(
 ) -> None:
     """Rebuild lost cluster metadata from the data disks.
 
-    Use this command only if the cluster metadata is lost on every node that kept a copy (the voters of the
+    Use this command only if the cluster metadata is lost on most nodes that kept a copy (the voters of the
     control plane). DIRECTORIES are the directories of the nodes on this machine, which must be stopped. The
     node in the first directory becomes the leader.
     """

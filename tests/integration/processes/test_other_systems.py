@@ -101,8 +101,8 @@ def test_store_client_copies_backup_and_migration(system, cluster, tmp_path):
 
 def test_linux_only_commands_name_an_alternative(tmp_path):
     lines = run_python("macos", tmp_path, RUN_COMMANDS, "64", *ALTERNATIVES).splitlines()
-    for command, line in zip(ALTERNATIVES, lines, strict=True):
-        assert f"`blockstore {command}` needs Linux, so " in line
+    for name, line in zip(ALTERNATIVES, lines, strict=True):
+        assert f"`blockstore {name}` needs Linux, so " in line
     assert "cluster status" in run_python("macos", tmp_path, RUN_COMMANDS, "64", "status")
 
 

@@ -3,6 +3,7 @@
 import json
 from contextlib import ExitStack
 from subprocess import PIPE, Popen
+from unittest.mock import Mock
 
 import pytest
 
@@ -10,6 +11,7 @@ from blockstore.codec.files.control_record import SnapshotContent, SnapshotItem
 from blockstore.control.state.audit_trail import EVENTS_MAX
 from blockstore.control.state.machine import ControlState
 from blockstore.node.disk.slots_driver import file_name
+from chaos.endurance.blackouts import BlackoutLog
 from chaos.endurance.growth import SLACK, find_growth
 from chaos.endurance.profile import EnduranceProfile
 from chaos.endurance.report import EnduranceReport
@@ -93,3 +95,13 @@ def test_control_state_counts_logs_only_beyond_their_limits():
     assert measure("volume/", 2) == 26
     for folder, n_max in EVENTS_MAX.items():
         assert measure(folder, n_max) == 0 < measure(folder, n_max + 1)
+
+
+def test_only_a_connection_during_a_blackout_may_fail(tmp_path):
+    log, refused = BlackoutLog(tmp_path), OSError("backup exited with 75: Cannot connect to the store")
+    log.toggle()
+    with pytest.raises(OSError, match="other"):
+        log.run(Mock(side_effect=[refused, OSError("other")]))
+    log.toggle()
+    with pytest.raises(OSError, match="Cannot connect"):
+        log.run(Mock(side_effect=[refused, None]))
