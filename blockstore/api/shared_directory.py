@@ -21,11 +21,11 @@ from blockstore.codec.frame import FrameWire
 from blockstore.codec.messages import Hello
 from blockstore.daemon.setup.node_directory import READER, NodeDirectory, NodeFile
 from blockstore.errors import BlockStoreError, ConnectionLost, NotAStore, NotFound, StoreLocked
+from blockstore.portability import peer_process
 from blockstore.runtime.disk.directory_lock import DirectoryLock, find_holder, is_holder_starting
 from blockstore.runtime.file_creation import create_directory
 from blockstore.runtime.interfaces import Address
 from blockstore.runtime.machine.fork_safety import cancel_close_on_fork, close_socket_on_fork, no_forks
-from blockstore.runtime.machine.portability import peer_process
 from blockstore.runtime.net.peer_identity import HelloExchange
 from blockstore.runtime.net.sockets import connect_trusted_unix
 from blockstore.version import RELEASE

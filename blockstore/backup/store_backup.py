@@ -47,7 +47,7 @@ from blockstore.codec.messages import (
 )
 from blockstore.errors import BlockStoreError, ConnectionLost, Corrupt, InvalidRequest, NotFound
 from blockstore.ids import VolumeId
-from blockstore.runtime.machine.portability import read_affinity, set_affinity
+from blockstore.portability import read_affinity, set_affinity
 from blockstore.s3_client.store import BucketStore
 from blockstore.schedules.retention import Rules, remaining
 

@@ -36,6 +36,7 @@ from blockstore.daemon.setup.node_directory import NodeDirectory, NodeFile, path
 from blockstore.daemon.setup.start_checks import check_address, check_mounted
 from blockstore.errors import BlockStoreError, FileRefused, NotAStore
 from blockstore.ids import KiB, MiB, NodeId
+from blockstore.portability import read_resident_bytes
 from blockstore.runtime.interfaces import DiskIo
 from blockstore.runtime.loop.collector import collect_periodically, short_collections
 from blockstore.runtime.loop.shutdown_signals import shutdown_signals
@@ -43,7 +44,6 @@ from blockstore.runtime.machine.file_systems import warn_if_unreliable
 from blockstore.runtime.machine.ip_address import detect_ip_address
 from blockstore.runtime.machine.malloc_tuning import keep_freed_memory
 from blockstore.runtime.machine.memory_sharing import MemoryClaim
-from blockstore.runtime.machine.portability import read_resident_bytes
 from blockstore.runtime.machine.service import (
     configure_logging,
     notify_systemd,

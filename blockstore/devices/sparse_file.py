@@ -14,7 +14,7 @@ from typing import BinaryIO
 
 from blockstore.client.stable_file import read_file_stamp
 from blockstore.ids import MiB
-from blockstore.runtime.machine.portability import CAN_SKIP_HOLES
+from blockstore.portability import CAN_SKIP_HOLES
 
 PIECE_BYTES = 8 * MiB
 _ZEROS = bytes(MiB)

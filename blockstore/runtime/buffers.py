@@ -11,8 +11,8 @@ import mmap
 from functools import partial
 
 from blockstore.config import BUFFER_POOL_BYTES_MAX
+from blockstore.portability import prefer_huge_pages
 from blockstore.runtime.interfaces import Payload
-from blockstore.runtime.machine.portability import prefer_huge_pages
 
 
 class BufferPool:

@@ -19,7 +19,7 @@ from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from blockstore.runtime.machine.portability import sync_file
+from blockstore.portability import sync_file
 
 StrPath = str | os.PathLike[str]
 

@@ -23,9 +23,9 @@ from blockstore.errors import (
     Unavailable,
 )
 from blockstore.ids import MiB
+from blockstore.portability import is_system_name, sync_data, sync_file
 from blockstore.runtime.file_creation import create_directories, create_file
 from blockstore.runtime.interfaces import Buffer
-from blockstore.runtime.machine.portability import is_system_name, sync_data, sync_file
 
 TEMPORARY_PREFIX = ".part-"
 """The name prefix of temporary files."""

@@ -13,8 +13,8 @@ from functools import partial
 from itertools import chain
 from typing import Literal
 
+from blockstore.portability import is_system_name
 from blockstore.runtime.loop.async_compat import run_in_thread
-from blockstore.runtime.machine.portability import is_system_name
 from blockstore.sync.bucket_directions import SyncDirection
 from blockstore.sync.bucket_prefix import BucketOpener
 from blockstore.sync.extraneous import split_blocking, with_parents

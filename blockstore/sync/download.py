@@ -25,7 +25,7 @@ from typing import NamedTuple, Protocol
 from blockstore.client.stable_file import READ_ATTEMPTS_MAX
 from blockstore.devices.sparse_file import copy_from_tree
 from blockstore.errors import BlockStoreError, Corrupt, FileChanged, NotFound
-from blockstore.runtime.machine.portability import get_xattr, set_xattr
+from blockstore.portability import get_xattr, set_xattr
 from blockstore.sync.entry_filter import EntryFilter
 from blockstore.sync.file_permissions import open_private, read_stale_acls, remove_stale_acls
 from blockstore.sync.filter_rules import INCLUDE_ALL, PathFilter

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from blockstore.models.tree_acls import ACCESS_ACL, ACL_NAMES
-from blockstore.runtime.machine.portability import get_xattr, list_xattrs, remove_xattr, set_xattr
+from blockstore.portability import get_xattr, list_xattrs, remove_xattr, set_xattr
 
 
 def stat_regular_file(name: str, folder_fd: int) -> os.stat_result | None:

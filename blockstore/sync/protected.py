@@ -18,8 +18,8 @@ from pathlib import Path
 from types import MappingProxyType
 
 from blockstore.errors import InvalidRequest
+from blockstore.portability import is_system_name
 from blockstore.runtime.disk.directory_lock import LOCK_NAME
-from blockstore.runtime.machine.portability import is_system_name
 from blockstore.sync.walker import walk
 
 STORE_IN_USE = "the directory of a store that is in use"

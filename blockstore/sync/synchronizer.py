@@ -22,7 +22,7 @@ from itertools import groupby
 from posixpath import basename, dirname
 from typing import Generic, Literal, NamedTuple, TypeVar
 
-from blockstore.runtime.machine.portability import is_system_name
+from blockstore.portability import is_system_name
 from blockstore.sync.extraneous import Extraneous, nothing_to_copy, with_parents
 from blockstore.trees.metadata import list_if_present
 

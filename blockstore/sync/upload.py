@@ -22,7 +22,7 @@ from blockstore.ids import MiB
 from blockstore.models.tree import XATTR_BYTES_MAX, clamp_time
 from blockstore.models.tree_acls import plan_xattr_copy
 from blockstore.models.tree_rules import DEPTH_MAX, check_xattrs
-from blockstore.runtime.machine.portability import get_xattr, list_xattrs
+from blockstore.portability import get_xattr, list_xattrs
 from blockstore.sync.download import (
     Copied,
     OnProgress,

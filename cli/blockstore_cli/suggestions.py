@@ -10,7 +10,7 @@ from difflib import get_close_matches
 
 import click
 
-from blockstore.runtime.machine.portability import IS_MACOS
+from blockstore.portability import IS_MACOS
 from blockstore_cli.short_help import FullSummaryCommand
 
 SYNONYMS = {

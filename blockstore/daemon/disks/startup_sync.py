@@ -20,12 +20,12 @@ from blockstore.codec.files.sync_marker import NAME as MARKER
 from blockstore.codec.files.sync_marker import encode_sync_marker
 from blockstore.daemon.setup.node_directory import NodeDirectory
 from blockstore.errors import BlockStoreError
+from blockstore.portability import SYSTEM_NAMES
 from blockstore.runtime.disk import file_sync
 from blockstore.runtime.disk.directory_lock import LOCK_NAME
 from blockstore.runtime.disk.file_sync import SyncCache
 from blockstore.runtime.disk.real_disk import translate_os_error
 from blockstore.runtime.interfaces import DiskIo
-from blockstore.runtime.machine.portability import SYSTEM_NAMES
 
 log = logging.getLogger("blockstore.daemon")
 

@@ -27,10 +27,10 @@ from blockstore.config import read_switch
 from blockstore.errors import InvalidRequest, NotAStore, UnknownFormat, of_store_file
 from blockstore.ids import DiskId, NodeId
 from blockstore.node.disk.slots_driver import FOLDER
+from blockstore.portability import is_system_name, sync_file
 from blockstore.runtime.disk.directory_lock import LOCK_NAME
 from blockstore.runtime.file_creation import create_directories, create_temporary_file
 from blockstore.runtime.interfaces import Address, host_port
-from blockstore.runtime.machine.portability import is_system_name, sync_file
 
 VERSION = 1
 CONTROL = "control"

@@ -37,10 +37,10 @@ from blockstore.daemon.setup.node_directory import (
 from blockstore.errors import AlreadyExists, BlockStoreError, NotAStore, StoreLocked, of_store_file
 from blockstore.ids import DiskId
 from blockstore.node.disk.formatting import format_disk, read_superblock
+from blockstore.portability import sync_file
 from blockstore.runtime.disk.directory_lock import LOCK_NAME
 from blockstore.runtime.disk.real_disk import open_real_disk
 from blockstore.runtime.file_creation import chown_directory, create_directory, open_or_create
-from blockstore.runtime.machine.portability import sync_file
 
 _TOKEN_DIGITS = 16
 

@@ -40,8 +40,8 @@ from blockstore.gateway.csi.exchange import (
 from blockstore.gateway.csi.exchange_driver import SOCKET_NAME, DescriptorExchange, HeldMount
 from blockstore.gateway.fuse.takeover.kernel import has_ended
 from blockstore.gateway.fuse.takeover.supervisor import ServerSupervisor, SupervisionEnd
+from blockstore.portability import short_path
 from blockstore.runtime.disk.directory_lock import DirectoryLock
-from blockstore.runtime.machine.portability import short_path
 
 UNMOUNT_SECONDS: Final = 5.0
 """How long the kernel may keep an unstaged mount, for example because another container has a copy of it."""

@@ -18,7 +18,7 @@ from blockstore.gateway.csi.errors import CsiError, StatusCode
 from blockstore.gateway.csi.exchange import ExchangeMessage, Release, Reply, Serve, StagedMount, Synced
 from blockstore.gateway.csi.exchange_driver import SOCKET_NAME, DescriptorExchange, HeldMount
 from blockstore.gateway.fuse.takeover.kernel import has_ended
-from blockstore.runtime.machine.portability import short_path
+from blockstore.portability import short_path
 
 CONNECT_SECONDS: Final = 10.0
 REPLY_SECONDS: Final = 45.0

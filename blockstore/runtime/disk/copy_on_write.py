@@ -20,11 +20,11 @@ from typing import TypeVar
 import trio
 
 from blockstore.errors import BlockStoreError, Corrupt, DiskFailed, NoSpace, NotFound
+from blockstore.portability import MAP_NORESERVE, read_cached
 from blockstore.runtime.disk.directory_lock import DirectoryLock
 from blockstore.runtime.disk.limits import DESCRIPTOR_BUDGET
 from blockstore.runtime.disk.real_disk import OnDone, RealDisk, translate_os_error
 from blockstore.runtime.interfaces import DiskFile, FileWrite, Range
-from blockstore.runtime.machine.portability import MAP_NORESERVE, read_cached
 
 T = TypeVar("T")
 Bytes = mmap.mmap | bytearray

@@ -19,11 +19,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from blockstore.ids import KiB, MiB
+from blockstore.portability import O_DIRECT
 from blockstore.runtime.disk import statx
 from blockstore.runtime.disk.buffer_address import address_of
 from blockstore.runtime.disk.descriptors import close_quietly
 from blockstore.runtime.interfaces import Buffer
-from blockstore.runtime.machine.portability import O_DIRECT
 
 # --- Alignment requirements of O_DIRECT for offsets, lengths and memory.
 #

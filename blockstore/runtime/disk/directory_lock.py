@@ -20,10 +20,10 @@ from types import TracebackType
 from typing import Self
 
 from blockstore.errors import BlockStoreError, NotFound, StoreLocked, of_store_file
+from blockstore.portability import HAS_BYTE_LOCKS
 from blockstore.runtime.disk.descriptors import close_quietly
 from blockstore.runtime.file_creation import open_or_create
 from blockstore.runtime.machine.fork_safety import cancel_close_on_fork, close_on_fork, no_forks
-from blockstore.runtime.machine.portability import HAS_BYTE_LOCKS
 
 LOCK_NAME = "lock"
 

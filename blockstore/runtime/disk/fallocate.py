@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 
-from blockstore.runtime.machine.portability import preallocate, punch_hole
+from blockstore.portability import preallocate, punch_hole
 
 BLOCK_BYTES = 4096
 _UNSUPPORTED_ERRNOS = (errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL)

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from blockstore.runtime.machine import portability
+from blockstore import portability
 
 N_SYNCS_MAX = 256
 """The most files that are synced one by one. Each sync can cost a flush of the device's cache."""

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from blockstore.errors import of_path
+from blockstore.portability import prefetch, read_cached
 from blockstore.runtime.interfaces import EMBEDDED, Address
-from blockstore.runtime.machine.portability import prefetch, read_cached
 
 
 class RealLocalFiles:

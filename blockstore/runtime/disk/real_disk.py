@@ -41,6 +41,12 @@ from blockstore.errors import (
     file_size_limit_reached,
     of_store_file,
 )
+from blockstore.portability import (
+    evict,
+    read_cached,
+    sync_data,
+    sync_file,
+)
 from blockstore.runtime.disk.cached_reads import SLOW_READ_SECONDS, ReadCongestion
 from blockstore.runtime.disk.descriptors import close_quietly
 from blockstore.runtime.disk.direct_io import IOV_MAX, DirectIo, slice_buffers
@@ -57,12 +63,6 @@ from blockstore.runtime.loop.inline_loop import current_inline_loop
 from blockstore.runtime.loop.step import current_step
 from blockstore.runtime.loop.thread_pool import ThreadPool
 from blockstore.runtime.machine.file_system_id import read_file_system_id
-from blockstore.runtime.machine.portability import (
-    evict,
-    read_cached,
-    sync_data,
-    sync_file,
-)
 
 T = TypeVar("T")
 OnDone = Callable[[BlockStoreError | None], None]

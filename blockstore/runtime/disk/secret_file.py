@@ -12,8 +12,8 @@ import stat
 
 from blockstore.errors import InvalidRequest, PermissionDenied
 from blockstore.ids import MiB
+from blockstore.portability import sync_file
 from blockstore.runtime.file_creation import create_file
-from blockstore.runtime.machine.portability import sync_file
 
 SECRET_FILE_BYTES_MAX = 1 * MiB
 """A credential bundle is about 3 KiB. A much larger file is the wrong one and is not loaded."""

@@ -27,10 +27,10 @@ from typing import Any, Final, Protocol
 import trio
 
 from blockstore.errors import InvalidRequest
+from blockstore.portability import IS_MACOS
 from blockstore.runtime.loop.deferred_signals import defer_signals
 from blockstore.runtime.loop.idle_clock import activity_callback
 from blockstore.runtime.loop.step import current_step
-from blockstore.runtime.machine.portability import IS_MACOS
 
 Work = Callable[[], None]
 

@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator
 
 from blockstore.metrics import Metric, counter, gauge
-from blockstore.runtime.machine.portability import count_descriptors, read_resident_bytes
+from blockstore.portability import count_descriptors, read_resident_bytes
 
 _STARTED = time.time()
 

@@ -10,7 +10,7 @@ import sys
 from contextlib import suppress
 
 from blockstore.errors import InvalidRequest
-from blockstore.runtime.machine.portability import DESCRIPTORS_MAX
+from blockstore.portability import DESCRIPTORS_MAX
 
 DESCRIPTOR_LIMIT = 16_384
 NOTIFY_SECONDS = 1.0

@@ -29,6 +29,7 @@ from blockstore.errors import (
     BlockStoreError,
 )
 from blockstore.metrics import Metric, counter, gauge
+from blockstore.portability import peer_process
 from blockstore.runtime.buffers import BufferPool
 from blockstore.runtime.handler_errors import log
 from blockstore.runtime.interfaces import (
@@ -44,7 +45,6 @@ from blockstore.runtime.interfaces import (
 from blockstore.runtime.loop.deadline_sweeper import DeadlineSweeper
 from blockstore.runtime.loop.owned_nursery import OwnedNursery
 from blockstore.runtime.machine.malloc_tuning import release_freed_memory
-from blockstore.runtime.machine.portability import peer_process
 from blockstore.runtime.net.connection_budget import ConnectionBudget
 from blockstore.runtime.net.idle_connections import IdleConnections
 from blockstore.runtime.net.listening import ListeningSockets, close_socket

@@ -17,15 +17,15 @@ from typing import Final
 from blockstore.config import REJECTION_SECONDS_MAX, STALL_SECONDS_MAX
 from blockstore.errors import AddressInUse
 from blockstore.ids import KiB, MiB
-from blockstore.runtime.file_creation import chown_socket
-from blockstore.runtime.loop.lazy_trio import trio
-from blockstore.runtime.machine.portability import (
+from blockstore.portability import (
     IS_MACOS,
     TCP_KEEPIDLE,
     peer_process,
     read_send_queue_bytes,
     short_path,
 )
+from blockstore.runtime.file_creation import chown_socket
+from blockstore.runtime.loop.lazy_trio import trio
 from blockstore.runtime.net.name_lookup import resolve_host
 from blockstore.runtime.net.tls_stream import Stream, TlsStream, socket_of
 

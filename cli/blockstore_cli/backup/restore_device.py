@@ -27,7 +27,7 @@ from blockstore.backup.restore.target import create_device, fetch_volume
 from blockstore.backup.volume import BackupVolume
 from blockstore.errors import Corrupt
 from blockstore.formatting import format_size
-from blockstore.runtime.machine.portability import is_disk
+from blockstore.portability import is_disk
 from blockstore_cli.address import is_object_address, parse_writable_address
 from blockstore_cli.backup.replaced_files import confirm_replacing, report_replacing
 from blockstore_cli.output import ProgressLine, confirm, print_notice, print_result

@@ -16,7 +16,7 @@ from typing import Final
 import blockstore
 from blockstore.daemon.setup.node_directory import sync_directory
 from blockstore.errors import InvalidRequest, NotFound, of_path
-from blockstore.runtime.machine.portability import SYSTEM_NAMES
+from blockstore.portability import SYSTEM_NAMES
 from blockstore_cli.output import print_notice
 
 STORE: Final = "store"

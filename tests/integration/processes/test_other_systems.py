@@ -10,8 +10,8 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 import blockstore
+from blockstore.portability import is_disk
 from blockstore.runtime.loop import inline_loop
-from blockstore.runtime.machine.portability import is_disk
 from blockstore_cli.linux_only import ALTERNATIVES
 from tests.support.command_line import command as command
 from tests.support.doc_examples import BLOCK

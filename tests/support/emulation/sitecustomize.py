@@ -132,7 +132,7 @@ def emulate_macos():
     sys.modules["pyeclib"] = None
     importlib.import_module("blockstore")
     sys.platform = "darwin"
-    portability = importlib.import_module("blockstore.runtime.machine.portability")
+    portability = importlib.import_module("blockstore.portability")
     portability.sys, sys.platform = SimpleNamespace(platform="darwin"), "linux"
 
 

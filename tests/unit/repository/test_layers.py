@@ -17,7 +17,7 @@ from tests.support.sources import COMMAND, LIBRARY, assert_no_offenders, outline
 LAYERS = (
     "errors", "error_codes", "ids", "config", "version", "metrics", "bounded_cache", "hidden_names",
     "compat", "public",
-    "backoff", "formatting",
+    "backoff", "formatting", "portability",
     "schedules",
     "runtime", "runtime.machine", "runtime.loop", "runtime.disk", "runtime.net", "runtime.http",
     "s3_client",
@@ -76,7 +76,7 @@ PURE_MODULES = {
     "backup": "histories key_slots",
     "backup/archive": "names",
     "backup/object_history": "companions",
-    "chunk": "forwarding gathered hedging lateness node_table reader sealing stragglers striping "
+    "chunk": "forwarding gathered hedging lateness node_table pieces reader sealing stragglers striping "
     "watermark writer",
     "client": "config_parser failover_polling",
     "client/reads": "batch_read location_cache",
@@ -152,6 +152,7 @@ COMMAND_IMPORTS = {
     "ids",
     "config",
     "formatting",
+    "portability",
     "daemon",
     "schedules",
     *("admin", "devices", "expiry", "mirroring", "objects", "sync", "trees"),
