@@ -141,7 +141,7 @@ def test_inline_loop_drops_kqueue_events_that_nobody_awaits(monkeypatch):
     monkeypatch.setattr(inline_loop, "IS_MACOS", True)
     events = [Mock(ident=fd, filter=-1) for fd in (3, 4, 5)]
     manager = Mock(get_events=lambda _: events, _force_wakeup_fd=3, _registered={(4, -1): "task"})
-    assert inline_loop._UnlockingIoManager(manager, MagicMock()).get_events(0) == events[:2]
+    assert inline_loop._UnlockingIoManager(manager, MagicMock(_lock=Mock())).get_events(0) == events[:2]
 
 
 def test_raw_disk_counts_as_a_disk():
