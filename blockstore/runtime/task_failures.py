@@ -10,11 +10,14 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Awaitable, Callable
-from typing import TypeVarTuple
+from typing import TYPE_CHECKING, TypeGuard, TypeVarTuple
 
 from blockstore.backoff import backoff_delay
 from blockstore.errors import BlockStoreError, ControlLost, RunsElsewhere
 from blockstore.runtime.interfaces import Clock
+
+if TYPE_CHECKING:
+    import trio
 
 log = logging.getLogger("blockstore.daemon")
 
@@ -96,3 +99,8 @@ class RetryLog:
         if now - self._logged_at.get(key, -math.inf) >= LOG_REPEAT_SECONDS:
             self._logged_at[key] = now
             self._logger.log(level, "%s why=%s", operation, error)
+
+
+def accepts_tasks(nursery: trio.Nursery | None) -> TypeGuard[trio.Nursery]:
+    """Return True if a nursery with permanent tasks is open. It closes a tick before its owner notices."""
+    return nursery is not None and bool(nursery.child_tasks)

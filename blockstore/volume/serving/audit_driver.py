@@ -23,6 +23,7 @@ from blockstore.control.state.views import audit_mark_key, delete_logging_key, n
 from blockstore.control.transactions.deleted_parents import is_deleted_parent
 from blockstore.errors import BlockStoreError, Busy, TransactionConflict
 from blockstore.runtime.interfaces import Peer
+from blockstore.runtime.task_failures import accepts_tasks
 from blockstore.volume.journal.control_record import wait_for_catch_up
 from blockstore.volume.journal.owner import OnResult
 from blockstore.volume.journal.owner_context import OwnerContext
@@ -107,7 +108,7 @@ class VolumeAuditor:
 
     def _wake(self) -> None:
         """Start publishing unless the outbox is empty. An idle volume has no task."""
-        if self._state.audit_outbox and self._nursery is not None and not self._is_publishing:
+        if self._state.audit_outbox and not self._is_publishing and accepts_tasks(self._nursery):
             self._is_publishing = True
             self._nursery.start_soon(self._publish_all)
 

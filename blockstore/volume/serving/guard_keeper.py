@@ -17,6 +17,7 @@ from blockstore.codec.versions import VersioningSetting
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.transactions.guards import change_guard
 from blockstore.errors import BlockStoreError, Busy, TransactionConflict
+from blockstore.runtime.task_failures import accepts_tasks
 from blockstore.volume.journal.control_record import wait_for_catch_up
 from blockstore.volume.journal.owner import OnResult
 from blockstore.volume.journal.owner_context import OwnerContext
@@ -56,7 +57,7 @@ class GuardKeeper:
         self, requested: VersioningSetting, write: Callable[[OnResult], None], respond: OnResult
     ) -> None:
         """Call `write` once the guard covers the requested setting, and pass its result to `respond`."""
-        if self._nursery is None or len(self._waiting) >= WAITING_MAX:
+        if not accepts_tasks(self._nursery) or len(self._waiting) >= WAITING_MAX:
             raise Busy("the bucket is starting, or too many changes of its versioning are waiting")
         self._waiting.append(respond)
         self._nursery.start_soon(self._change, guard_for(requested), write, respond)

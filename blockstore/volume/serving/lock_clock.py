@@ -14,6 +14,7 @@ import trio
 from blockstore.chunk.cluster_clocks import fetch_majority_time
 from blockstore.codec.messages import ChangeVersions, WriteMirroredVersions
 from blockstore.config import ATTEMPT_SECONDS
+from blockstore.runtime.task_failures import accepts_tasks
 from blockstore.volume.chunks.node_services import OwnerServices
 
 READING_SECONDS = 0.25
@@ -40,7 +41,7 @@ class LockClock:
         """Return True if the reading is outdated. `on_read` is then called when there is a new one."""
         if now - self._read_at <= READING_SECONDS:
             return False
-        if not self._is_reading and self.nursery is not None:
+        if not self._is_reading and accepts_tasks(self.nursery):
             self._is_reading = True
             self.nursery.start_soon(self._read)
         return True

@@ -82,6 +82,7 @@ from blockstore.ids import ChunkId, NodeId, SessionId
 from blockstore.placement.policy import Policy
 from blockstore.runtime.cycles import weak_callback
 from blockstore.runtime.interfaces import IncomingCall
+from blockstore.runtime.task_failures import accepts_tasks
 from blockstore.volume.chunks.allocator import ChunkAllocator
 from blockstore.volume.chunks.class_rules import count_unconverted_bytes
 from blockstore.volume.chunks.deletion_queue import FragmentDeletionQueue
@@ -345,7 +346,7 @@ class VolumeService:
 
     def start_awake(self, task: Callable[[], Awaitable[None]]) -> None:
         """Wake the volume and start a task, unless the owner is stopping."""
-        if self._nursery is not None and self._nursery.child_tasks:
+        if accepts_tasks(self._nursery):
             self.used_at = self._services.clock.now()
             self.activity.wake()
             self._nursery.start_soon(task)

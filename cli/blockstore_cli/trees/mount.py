@@ -108,7 +108,7 @@ class MountOptions:
     "--kernel-read-ahead",
     type=BYTES,
     help="Let the kernel read this far ahead in large files, instead of the mount. "
-    "4M suits model weights that are loaded completely. Needs root.",
+    "The range is 4K to 16M, and 4M suits model weights that are loaded completely. Needs root.",
 )
 @click.option("--allow-other", is_flag=True, help="Allow access by other users, subject to file permissions.")
 @click.option(

@@ -33,7 +33,7 @@ def test_every_kind_moves_there_and_back(source, target) -> None:
         result = old.migrate(new, finish=True)
         assert {volume.state for volume in result.volumes} == {"moved"}
         assert 1_000 < sum(volume.n_bytes for volume in result.volumes) < 100_000
-        assert bool(result.volumes[0].omitted_snapshots) == (turn == 2)
+        assert [bool(volume.omitted_snapshots) for volume in result.volumes] == [False, *[turn == 2] * 3]
         assert describe(new) == describe(old) == expected
         assert (new.migrations(), new.role("photos"), new.file_tree("home").check()[0]) == ({}, None, [])
         assert not [each for each in new.bucket("photos").snapshots() if each.name.startswith("mirror-")]

@@ -7,7 +7,7 @@ import random
 import pytest
 
 import blockstore
-from blockstore.chunk import writer_driver
+from blockstore.chunk import pieces
 from blockstore.client import session
 from blockstore.codec.checksum import crc32c
 from blockstore.ids import MiB
@@ -30,7 +30,7 @@ def test_checksum_and_passes_over_the_value(tmp_path, monkeypatch, size, piece_b
         with monkeypatch.context() as patch:
             patch.setattr(session, "TRANSFER_PIECE_BYTES", piece_bytes)
             patch.setattr(session, "crc32c", counting_crc32c)
-            patch.setattr(writer_driver, "crc32c", counting_crc32c)
+            patch.setattr(pieces, "crc32c", counting_crc32c)
             info = bucket.put("key", value)
         assert sum(lengths) == n_passes * size
         assert info.etag == etag_of(info.sequence, crc32c(value))

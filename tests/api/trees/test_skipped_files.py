@@ -109,7 +109,7 @@ def test_download_skips_items_that_need_privileges(
 ) -> None:
     """Creating special files and setting capabilities fail in this test, even for root."""
 
-    def mknod(*_: object) -> None:
+    def mkfifo(*_: object) -> None:
         raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
 
     (tmp_path / "in").mkdir()
@@ -118,7 +118,7 @@ def test_download_skips_items_that_need_privileges(
     tree = opened.create_file_tree("system")
     tree.copy_in(tmp_path / "in", "/")
     tree.setxattrs("/ping", {"security.capability": b"no such thing"})
-    monkeypatch.setattr(os, "mknod", mknod)
+    monkeypatch.setattr(os, "mkfifo", mkfifo)
     result = command("fs", "cp", "system:/", tmp_path / "out", code=64)
     assert "skipped: /pipe: Operation not permitted" in result.err
     assert "skipped: /ping: its attribute security.capability" in result.err

@@ -68,7 +68,7 @@ RESPONSES = """
     UsageResponse SettingValue Marks
     WatchResponse UnconfirmedWrite CachesState AccessKeyView DiskAdded
     ExpiryStates Mirrors PeerAccess RoleState SiteState MirrorSettings KeyScopes
-    DiskWarnings CertificateAccess AuditTrail DeleteLogging CredentialRotated
+    DiskWarnings CertificateAccess AuditTrail DeleteLogging PolicyPreview CredentialRotated
     DiskRemoval DiskDependents BucketSettings Archives
 """
 """Responses, which are never valid as requests."""

@@ -21,6 +21,7 @@ from tests.support.waiting import async_wait_until
 PRELUDE = """
 import gc, weakref, trio, trio.testing
 from blockstore.runtime.loop.collector import *
+from blockstore.portability import read_resident_bytes
 
 class Cycle:
     def __init__(self):

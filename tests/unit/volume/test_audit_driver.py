@@ -9,8 +9,9 @@ import trio
 
 from blockstore.codec.files.journal_record import SnapshotDeleteRecord
 from blockstore.codec.messages import SnapshotDelete
-from blockstore.errors import NotFound, SnapshotHeld
+from blockstore.errors import NotFound, NotOwner, SnapshotHeld
 from blockstore.ids import MiB
+from blockstore.volume.journal.control_record import Deposed
 from blockstore.volume.serving import audit
 from blockstore.volume.serving.audit_driver import VolumeAuditor
 from tests.support.node_harness import VOLUME, NodeHarness, running
@@ -53,6 +54,23 @@ async def test_event_survives_a_crash_before_it_is_stored(tmp_path: Path, monkey
             await (await harness.store.bucket("b")).snapshots()
             await harness.ask(SnapshotDelete("second"))
             assert await trail(harness) == [("snapshot-deleted", "first"), ("snapshot-deleted", "second")]
+
+
+async def test_owner_is_deposed_with_an_unstored_event_and_a_pending_request(tmp_path, monkeypatch) -> None:
+    async def depose(auditor: VolumeAuditor) -> int:
+        monkeypatch.undo()
+        pending = [auditor.after_publishing(outcomes.append)]
+        monkeypatch.setattr(type(service.core), "abandon_all", lambda _: monkeypatch.undo() or pending)
+        raise Deposed
+
+    async with running(tmp_path / "store") as harness:
+        bucket = await harness.store.create_bucket("b")
+        await bucket.snapshot("s")
+        service, outcomes = harness.node.host.find_service(VOLUME), []
+        monkeypatch.setattr(VolumeAuditor, "_publish_batch", depose)
+        await bucket.delete_snapshot("s")
+        assert list(map(type, outcomes)) == [NotOwner]
+        assert await trail(harness) == [("snapshot-deleted", "s")]
 
 
 async def test_refused_actions_leave_no_event(tmp_path: Path) -> None:
