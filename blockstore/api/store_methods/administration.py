@@ -10,7 +10,6 @@ from functools import partial
 
 from msgspec.structs import replace as replace_fields
 
-from blockstore.admin.add_disk import add_disk, check_disk
 from blockstore.admin.node_info import NodeVitals, diagnose_unreachable, fetch_node_info, query_all_nodes
 from blockstore.admin.node_plan import Action, NodePlan, parse_digest, plan_node
 from blockstore.admin.remove_disk import DiskName, request_removal
@@ -270,6 +269,8 @@ class AdministrationMethods(StoreBase):
             NotFound: The node does not exist.
             InvalidRequest: The directory cannot be used as a disk.
         """
+        from blockstore.admin.add_disk import check_disk  # Other commands start faster without it.
+
         return await check_disk(self._cluster, node, os.fspath(directory), timeout)
 
     async def add_disk(
@@ -294,6 +295,8 @@ class AdministrationMethods(StoreBase):
             NotFound: The node does not exist.
             InvalidRequest: The directory cannot be used as a disk, or the class is invalid or unsupported.
         """
+        from blockstore.admin.add_disk import add_disk
+
         return await add_disk(self._cluster, node, os.fspath(directory), disk_class, timeout)
 
     async def set_disk_class(self, disk: int, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
