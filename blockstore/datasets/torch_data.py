@@ -27,7 +27,9 @@ try:
 
     from blockstore.datasets.torch_loader import SampleLoader
 except ModuleNotFoundError:
-    raise InvalidRequest("dataset() requires PyTorch. Install it with: pip install torch") from None
+    raise InvalidRequest(
+        "dataset() requires PyTorch. Use samples(), or install it with: pip install torch"
+    ) from None
 
 Sample = tuple[Any, ...]
 """The name and data of a sample, followed by its label if the dataset has labels."""

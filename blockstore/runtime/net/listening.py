@@ -5,15 +5,19 @@ Forked children inherit neither these nor the accepted connections (`fork_safety
 
 from __future__ import annotations
 
+import logging
 import os
 import socket
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from blockstore.errors import NO_SPACE
 from blockstore.runtime.interfaces import Address
 from blockstore.runtime.machine.fork_safety import cancel_close_on_fork, close_socket_on_fork, no_forks
 from blockstore.runtime.net.sockets import listen_tcp, listen_unix
+
+log = logging.getLogger(__name__)
 
 
 class ListeningSockets:
@@ -31,15 +35,24 @@ class ListeningSockets:
                 self.all.append(await listen_tcp(address.host, address.port))
                 address = replace(address, port=self.all[0].getsockname()[1])
             if address.unix:
-                with no_forks:
-                    self.all.append(listen_unix(address.unix))
-                    close_socket_on_fork(self.all[-1])
-                self._unix_path, self._unix_inode = address.unix, _inode(address.unix)
-                self.owner = os.stat(os.path.dirname(address.unix)).st_uid
+                try:
+                    self._open_unix(address.unix)
+                except OSError as error:
+                    if not has_tcp or error.errno not in NO_SPACE:
+                        raise
+                    # A full XFS creates no inode. Local clients fall back to TCP.
+                    log.warning("unix_socket_skipped path=%s why=%s", address.unix, error.strerror)
         except BaseException:
             self.close()
             raise
         return address
+
+    def _open_unix(self, path: str) -> None:
+        with no_forks:
+            self.all.append(listen_unix(path))
+            close_socket_on_fork(self.all[-1])
+        self._unix_path, self._unix_inode = path, _inode(path)
+        self.owner = os.stat(os.path.dirname(path)).st_uid
 
     def accept(self, listening: socket.socket) -> tuple[socket.socket, Any]:
         """Accept a connection, which the caller must close with `close_socket`."""

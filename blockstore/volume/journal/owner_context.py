@@ -78,7 +78,7 @@ class OwnerContext:
             error.with_remedy(
                 f"If `blockstore df` shows reclaimable space, reclaiming needs up to "
                 f"{-(-missing // MiB)} MiB to start: free or add that much on the file system of each full "
-                "disk, or delete data."
+                "disk, or delete data and the snapshots that keep it."
             )
         if self.state.lacks_merge_permit:
             error.with_remedy(

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 import stat
+from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -15,6 +18,7 @@ from blockstore.config import RECONNECT_SECONDS_MIN
 from blockstore.errors import AddressInUse, BlockStoreError, ConnectionLost, PermissionDenied
 from blockstore.runtime.interfaces import Address, IncomingCall
 from blockstore.runtime.loop.step import current_step
+from blockstore.runtime.net.listening import ListeningSockets
 from blockstore.runtime.net.rpc_client import RealNetwork
 from blockstore.runtime.net.rpc_server import RealListener, serve_rpc
 from blockstore.runtime.net.rpc_socket import FRAMES_PER_FLUSH
@@ -258,3 +262,15 @@ async def cancel_after(scope: trio.CancelScope, n_steps: int) -> None:
     for _ in range(n_steps):
         await trio.lowlevel.checkpoint()
     scope.cancel()
+
+
+async def test_listener_without_space_for_its_unix_socket_serves_tcp(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(
+        "blockstore.runtime.net.listening.listen_unix", Mock(side_effect=OSError(errno.ENOSPC, "full"))
+    )
+    listening, address = ListeningSockets(), Address("127.0.0.1", 0, str(tmp_path / "socket"))
+    with pytest.raises(OSError, match="full"):
+        await listening.open(address, has_tcp=False)
+    with closing(listening):
+        port = (await listening.open(address, has_tcp=True)).port
+        await (await trio.open_tcp_stream("127.0.0.1", port)).aclose()
