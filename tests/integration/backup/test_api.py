@@ -16,7 +16,7 @@ from tests.support.backup.fixtures import SECRET, content_of
 
 def test_backup_api_backs_up_the_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # The API must not change the caller's CPU affinity.
-    monkeypatch.setattr(store_backup, "_set_affinity", None)
+    monkeypatch.setattr(store_backup, "set_affinity", None)
     repository, _ = create(DirectoryStore(tmp_path / "backups"), SECRET)
     key = tmp_path / "key"
     key.write_text(SECRET)
