@@ -132,7 +132,7 @@ def test_unreadable_file_is_reported_as_permission_error(home: Path) -> None:
         os.chown(path, 0, 0)
         path.chmod(0o700 if path.is_dir() else 0o600)
         output = open_as_app(data)
-        if path.name in ("control-copy", "scrub", "kept"):  # The store recreates these optional files.
+        if path.name in ("control-copy", "scrub", "kept", "sync-cache"):  # The store needs none of these.
             assert output == "opened", path
             continue
         os.chown(path, APP, APP)
