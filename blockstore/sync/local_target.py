@@ -213,7 +213,9 @@ def unsafe_path_reason(parts: tuple[str, ...]) -> str:
 def _target_error(path: Path, error: OSError) -> InvalidRequest | NoSpace:
     """Convert an OS error on a target path to `NoSpace` or `InvalidRequest`."""
     if error.errno in NO_SPACE:
-        return NoSpace(str(path))
+        full = NoSpace(str(path))
+        full.next_step = "Free some space there, or choose another target."
+        return full
     if error.errno in {errno.ELOOP, errno.ENOTDIR, errno.EEXIST}:
         return InvalidRequest(
             f"{path} must be a directory, but it is a file or a symbolic link. Remove it or choose another "

@@ -222,6 +222,8 @@ class _TreeUpload:
                 self._n_equal += 1
                 if self._replaces:
                     self._update_attributes(entry, path, status, previous)
+                else:
+                    self._report_missing_xattrs(entry.path, previous)
             self._advance(1, status.st_size if stat.S_ISREG(status.st_mode) else 0)
         elif first is not None:
             batch.flush()
@@ -261,6 +263,13 @@ class _TreeUpload:
                 self._tree.unlink(temp_path)
             raise
 
+    def _report_missing_xattrs(self, source: str, existing: TreeEntry) -> None:
+        """Report the attributes that an accepted copy lacks, so that a repetition does not hide them."""
+        xattrs = _xattrs(source)
+        if xattrs.keys() - existing.xattrs.keys() and _can_store(xattrs, source, self._on_skipped):
+            reason = "its existing copy lacks some extended attributes, which --replace would add"
+            self._on_skipped(source, OSError(errno.ENODATA, reason, source))
+
     def _update_attributes(
         self, entry: os.DirEntry[str], path: str, status: os.stat_result, existing: TreeEntry
     ) -> None:
@@ -269,7 +278,7 @@ class _TreeUpload:
         current = existing.xattrs
         if current != xattrs and stored.st_nlink > 1:  # Another name may have been updated since the listing.
             current = self._tree.getxattrs(path, follow_symlinks=False)
-        if current != xattrs:
+        if current != xattrs and _can_store(xattrs, entry.path, self._on_skipped):
             removed = dict.fromkeys(current.keys() - xattrs.keys())
             changes = plan_xattr_copy(status.st_mode, xattrs, current)
             self._tree.setxattrs(path, {**changes, **removed}, follow_symlinks=False)
@@ -389,18 +398,8 @@ def _build_entry(
 ) -> NewTreeEntry:
     """Build the tree entry for a local path or descriptor, and report attributes that a tree cannot store."""
     xattrs, mtime, atime = _xattrs(file), clamp_time(status.st_mtime_ns), clamp_time(status.st_atime_ns)
-    try:
-        check_xattrs(xattrs, path)
-    except OSError as error:
-        xattrs, is_too_large = {}, error.errno == errno.ENOSPC
-        reason = (
-            f"they exceed {XATTR_BYTES_MAX:,} bytes"
-            if is_too_large
-            else "an attribute name is not valid UTF-8"
-        )
-        on_left_out(
-            path, OSError(errno.E2BIG, f"its extended attributes could not be copied: {reason}", path)
-        )
+    if not _can_store(xattrs, path, on_left_out):
+        xattrs = {}
     if mtime != status.st_mtime_ns:
         message = (
             "its modification time could not be copied: file trees do not support dates after "
@@ -411,6 +410,24 @@ def _build_entry(
     return NewTreeEntry(
         name, status.st_mode, status.st_uid, status.st_gid, mtime, atime, xattrs, status.st_rdev, data
     )
+
+
+def _can_store(xattrs: Mapping[str, bytes], path: str, on_left_out: OnSkipped) -> bool:
+    """Return True if a tree can store these extended attributes, and otherwise report them."""
+    try:
+        check_xattrs(xattrs, path)
+    except OSError as error:
+        is_too_large = error.errno == errno.ENOSPC
+        reason = (
+            f"they exceed {XATTR_BYTES_MAX:,} bytes"
+            if is_too_large
+            else "an attribute name is not valid UTF-8"
+        )
+        on_left_out(
+            path, OSError(errno.E2BIG, f"its extended attributes could not be copied: {reason}", path)
+        )
+        return False
+    return True
 
 
 def is_up_to_date(existing: os.stat_result, mode: int, size: int, mtime: int) -> bool:

@@ -86,6 +86,11 @@ def test_oversized_xattrs_are_skipped(tree, tmp_path: Path, monkeypatch: pytest.
     assert sorted(skipped) == ["d", "large", "small"]
     assert [tree.getxattrs(path) for path in ("/f", "/d/large")] == [{"user.a": b"1"}, {}]
     assert [tree.stat(f"/d/{name}").st_size for name in ("large", "small")] == [2 << 20, 9]
+    xattrs["f"]["user.new"], codes = b"2", []
+    for replace, expected in ((False, [errno.ENODATA]), (True, [])):  # A repetition reports them again.
+        codes.clear()
+        tree.copy_in(tmp_path, "/", on_left_out=lambda _, error: codes.append(error.errno), replace=replace)
+        assert sorted(codes) == [errno.E2BIG] * 3 + expected
 
 
 def test_constantly_changing_file_is_skipped(tree, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
