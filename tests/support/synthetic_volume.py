@@ -60,7 +60,7 @@ class SyntheticSession(VolumeSession):
 
         caller = SimpleNamespace(now=trio.current_time, sleep=trio.sleep, shield=lambda _: nullcontext())
         cluster: Any = SimpleNamespace(
-            caller=caller, nodes=NodeTable(), near=None, rng=random.Random(1),
+            caller=caller, nodes=NodeTable(), near=None, forwarding=None, rng=random.Random(1),
             supports_level=supports_level, new_backoff=lambda: None, new_attempts=lambda: None,
         )  # fmt: skip
         super().__init__(cluster, "synthetic", "bucket", VOLUME)

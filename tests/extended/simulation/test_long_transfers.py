@@ -28,10 +28,10 @@ def test_each_byte_crosses_about_once(seed):
 
 def test_put_outlasts_the_idle_limit_of_its_session():
     async def script(slow):
-        slow.limit(client_mbit=2.5, round_trip=0.04)
+        slow.limit(client_mbit=0.8, round_trip=0.04)
         _, seconds = await slow.measure(partial(slow.bucket.put, "a", DATA))
         assert seconds > SESSION_IDLE_SECONDS + 30
-        assert slow.world.links.sent_bytes[CLIENT] < LARGE_COST_MAX * 3 * len(DATA)
+        assert slow.world.links.sent_bytes[CLIENT] < LARGE_COST_MAX * len(DATA)
         await slow.check_value("a", DATA)
 
     run(script)

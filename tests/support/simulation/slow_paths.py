@@ -6,6 +6,7 @@ import random
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
+from unittest.mock import patch
 
 import trio
 
@@ -113,4 +114,5 @@ def run_seed(seed: int) -> None:
                 f"{transfer.__name__} {cost:.2f}: {setup}"
             )
 
-    run(script, policy, n_nodes, seed)
+    with patch("blockstore.daemon.port_probe.IDLE_CHECKS", 0):  # The baseline needs the probes of busy nodes.
+        run(script, policy, n_nodes, seed)
