@@ -27,9 +27,6 @@ VARIATIONS = (Allowance("embedded open, put, close", "syncs", 1, "Runs of one co
 # What is accepted since `LAST_RELEASE`.
 ALLOWANCES: Sequence[Allowance] = (
     Allowance(
-        "embedded open, put, close", "syncs", 4, "A close records the journal's floor (decision 0088)."
-    ),
-    Allowance(
         "embedded open, put, close", "bytecodes", 6, "Floors are committed, and replayed at each open."
     ),
     Allowance("embedded open, get, close", "bytecodes", 2, "An open checks floors and slots (invariant 20)."),
@@ -42,6 +39,7 @@ ALLOWANCES: Sequence[Allowance] = (
             ("embedded put 128 KiB", 2),
             ("embedded get 4 MiB", 4),
             ("embedded device write 1 MiB", 1),
+            ("embedded device read 1 MiB", 4),
             ("remote put 4 KiB", 1),
             ("remote put 128 KiB", 1),
             ("remote put 4 MiB", 1),
@@ -49,6 +47,15 @@ ALLOWANCES: Sequence[Allowance] = (
         )
     ),
     Allowance("remote get 4 MiB", "bytecodes", 5, "A timer watches for a slow replica (decision 0090)."),
+    *(
+        Allowance(f"embedded open, {operation}, close", "bytecodes", 2, "The sync cache saves 32 syncs.")
+        for operation in ("get", "put")
+    ),
+    *(
+        Allowance(workload, count, amount, "Members exchange the shares of an append (decision 0097).")
+        for workload, percent in (("remote put 4 MiB", 28), ("remote device write 1 MiB", 70))
+        for count, amount in (("frames", 24), ("bytecodes", percent))
+    ),
 )
 
 
