@@ -94,9 +94,8 @@ class _Cycle:
         self._is_full = False
         self._kept = ""
         self._compare = compare
-        self._equal: dict[
-            int, SnapshotRecord
-        ] = {}  # The source's snapshot that equals a state of the mirror.
+        self._equal: dict[int, SnapshotRecord] = {}
+        """The source's snapshot that equals a state of the mirror, by the sequence of that state."""
         self._delay_seconds = delay_seconds
         self._has_notes = False  # The mirror has feature level 6.
         self._skipped: dict[str, None] = {}
@@ -121,7 +120,7 @@ class _Cycle:
             partial(self._find_equal_snapshot, records, role),
         )
         self._kept = kept or self._kept
-        if self._role.published in self._equal:  # The comparison may have taken hours, and a snapshot.
+        if self._role.published in self._equal:  # Snapshots may have changed during the comparison.
             records = snapshots.with_published(
                 await fetch_snapshots(session, REQUEST_SECONDS), role.published
             )
