@@ -26,18 +26,15 @@ FIRST_BYTE_SECONDS = 0.5
 
 
 class Quantile:
-    """The 95th percentile of recent samples."""
+    """The 95th percentile of recent samples, and the pause of a large read that it justifies."""
 
-    __slots__ = ("_n_since", "_samples", "p95")
+    __slots__ = ("_n_since", "_samples", "p95", "pause_seconds")
 
     def __init__(self, initial: float) -> None:
         self.p95 = initial
+        self.pause_seconds = 2 * FIRST_BYTE_SECONDS
         self._samples: list[float] = []
         self._n_since = 0
-
-    @property
-    def is_measured(self) -> bool:
-        return len(self._samples) >= _REFRESH
 
     def add(self, seconds: float) -> None:
         """Record a latency sample and periodically recompute the 95th percentile."""
@@ -49,6 +46,8 @@ class Quantile:
         if self._n_since >= _REFRESH:
             self._n_since = 0
             self.p95 = sorted(samples)[len(samples) * 95 // 100]
+            delay = max(self.p95, HEDGE_SECONDS_MIN)
+            self.pause_seconds = min(STALL_SECONDS_MAX, 4 * delay, max(2 * FIRST_BYTE_SECONDS, delay))
 
 
 class HedgeDelay:
@@ -73,10 +72,7 @@ class HedgeDelay:
 
     def pause_seconds(self, n_bytes: int) -> float:
         """Return the pause after which a large read is given up. It is short only on a path known as fast."""
-        seconds, delay = 2 * FIRST_BYTE_SECONDS, self.delay(n_bytes)
-        if self._quantile_for(n_bytes).is_measured:
-            seconds = min(seconds, 4 * delay)
-        return min(STALL_SECONDS_MAX, max(seconds, delay))
+        return self._quantile_for(n_bytes).pause_seconds
 
     @property
     def may_spend(self) -> bool:
