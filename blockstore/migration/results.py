@@ -28,6 +28,7 @@ class MigratedVolume:
         kept_snapshots: The named snapshots that only the target had when this run handed over.
         omitted_snapshots: Those that only the source had, such as the state that an earlier move back kept.
         size_bytes: In a dry run, the source's logical size with versions, but without snapshots and holes.
+            It is None if the source has not counted it in time.
     """
 
     name: str

@@ -29,7 +29,7 @@ from blockstore.codec.messages import (
 )
 from blockstore.codec.wire.general_messages import Request, check_fields
 from blockstore.codec.wire.role_messages import DEMOTED, MIGRATION_LINEAGE_MIN, MIRROR
-from blockstore.errors import NotFound, PreconditionFailed, SnapshotHeld
+from blockstore.errors import NotFound, PreconditionFailed, SnapshotHeld, Unavailable
 from blockstore.migration import reconciliation, stages
 from blockstore.migration.comparison import VolumeComparison
 from blockstore.migration.reconciliation_driver import add_late_names, reconcile_snapshots
@@ -245,8 +245,10 @@ class VolumeMove:
             LEVEL_WITH_POLICY_PREVIEWS, REQUEST_SECONDS
         ):
             policy = (await send_control(self._there, PreviewPolicy(policy))).policy
-        usage = await self._source.request(FetchUsage(), REQUEST_SECONDS)
-        return replace(result, policy=result.policy or policy, size_bytes=usage.n_bytes)
+        with suppress(Unavailable):  # The owner has just answered, but may still be counting.
+            usage = await self._source.request(FetchUsage(), REQUEST_SECONDS)
+            result = replace(result, size_bytes=usage.n_bytes)
+        return replace(result, policy=result.policy or policy)
 
     async def fetch_result(self) -> MigratedVolume:
         """Return the volume's current state, and what this run did."""

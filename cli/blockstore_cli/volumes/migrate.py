@@ -156,7 +156,9 @@ def _describe(result: blockstore.Migration, key_commands: list[str], is_dry_run:
             volume.name,
             volume.kind,
             volume.policy or "-",
-            format_size(volume.size_bytes or volume.n_bytes),
+            "-"
+            if is_dry_run and volume.size_bytes is None
+            else format_size(volume.size_bytes or volume.n_bytes),
             volume.state,
         )
         for volume in result.volumes

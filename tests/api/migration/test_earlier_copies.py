@@ -1,12 +1,14 @@
 """An earlier copy keeps its state as a snapshot, unless the source has an equal one. Previews and advice."""
 
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 import blockstore
+from blockstore.migration import stages_driver
 from blockstore.migration.comparison import VolumeComparison
 from blockstore.mirroring.fetcher import ValueFetcher
+from blockstore.volume.maintenance.usage import UsageService
 from tests.support.equal_checksums import checksummed
 from tests.support.store.migration import describe, fill
 
@@ -109,6 +111,14 @@ def test_dry_run_shows_policy_and_size(source, target):
     assert [volume.policy for volume in planned] == [
         volume.policy for volume in source.migrate(target).volumes
     ]
+
+
+def test_dry_run_omits_a_size_that_is_still_being_counted(source, target, monkeypatch):
+    source.create_bucket("bucket")
+    monkeypatch.setattr(UsageService, "report", Mock(side_effect=blockstore.Busy("counting")))
+    monkeypatch.setattr(stages_driver, "REQUEST_SECONDS", 2.0)
+    [volume] = source.migrate(target, dry_run=True).volumes
+    assert (volume.size_bytes, volume.policy) == (None, "replicated(1,domain=disk)")
 
 
 def test_refused_write_gives_advice_about_migration(source, target, bucket):
