@@ -14,6 +14,7 @@ from typing import Any, Literal
 
 from blockstore.errors import InvalidRequest, NotFound, PermissionDenied, Unavailable
 from blockstore.ids import MiB
+from blockstore.portability import is_system_name
 from blockstore.runtime.interfaces import Buffer
 from blockstore.runtime.object_store import StoredFile
 from blockstore.s3_client.connection import S3Connection
@@ -149,9 +150,10 @@ class BucketStore:
         return self._s3.request(name, read, ASSUMED_FILE_BYTES if length is None else length)
 
     def list(self, folder: str) -> Iterator[StoredFile]:
-        """Yield the files below `folder`, without folder markers and the probe file."""
+        """Yield the files below `folder`, without folder markers, the probe and copied system files."""
         for entry in self._list_all(folder):
-            if entry.name not in {"", PROBE}:  # web consoles create "" as a folder marker
+            # Web consoles create "" as a folder marker.
+            if entry.name not in {"", PROBE} and not any(map(is_system_name, entry.name.split("/"))):
                 yield entry
 
     def _list_all(self, folder: str) -> Iterator[StoredFile]:

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NoReturn
 
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, PermissionDenied
+from blockstore.portability import is_system_name
 from blockstore.runtime.interfaces import Buffer
 from blockstore.runtime.object_store import ObjectStore, StoredFile
 from blockstore.s3_client.connection import S3Connection
@@ -85,6 +86,8 @@ class EarlierStore:
 
 def is_file_name(name: str) -> bool:
     """Return False for the probe, and for a key that no `ObjectStore` can have written."""
+    if any(map(is_system_name, name.split("/"))):
+        return False
     return name != PROBE and name.isprintable() and {"", ".", ".."}.isdisjoint(name.split("/"))
 
 

@@ -319,6 +319,8 @@ def verify(repository: str, read_data: bool, repository_at: str | None, key_file
             "Everything else is intact. The next backup will retry any data that the store could not read."
         )
         click.get_current_context().exit(Corrupt.exit_code)
+    if not any(True for _ in files.versions("", {})):
+        print_notice("This repository contains no backups, so nothing can be restored from it.")
     print_result(
         {"files": checked.items, "damaged": 0},
         f"Checked {checked.items:,} files. All are present{' and intact' if read_data else ''}.",

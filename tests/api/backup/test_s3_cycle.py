@@ -71,3 +71,16 @@ def test_backup_cycle(
     versions = command("backup", "list", REPOSITORY, "--json").json()["versions"]
     assert [entry["version"] for entry in versions] == [second_version]
     assert restore(second_version, "pruned") == second
+
+
+def test_files_of_the_finder_that_were_uploaded_with_a_repository(command, store, target, monkeypatch):
+    monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", "correct horse")
+    store.create_bucket("photos").put("key", b"value")
+    command("backup", "init", REPOSITORY)
+    assert "contains no backups" in command.run("backup", "verify", REPOSITORY).err
+    command("backup", "run", REPOSITORY)
+    for folder, name in [os.path.split(entry.name) for entry in target.list()]:
+        target.put(f"{folder}/.DS_Store", b"view")
+        target.put(f"{folder}/._{name}", b"attributes")
+    verified = command.run("backup", "verify", "--read-data", REPOSITORY)
+    assert (verified.code, "contains no backups" in verified.err) == (0, False)
