@@ -30,7 +30,6 @@ _SEE_BLOCKS: Final = "See [Blocking public access](../guides/s3-access.md#blocki
 NOTES: Final = {
     "CopyObject": "Within a bucket, the copy shares the source's data.",
     "CreateBucket": "Uses the default storage policy. Tags, ownership and Object Lock follow separately.",
-    "CreateMultipartUpload": "Every node must run release 0.2.0 or later.",
     "DeleteBucket": "The bucket must have no objects, versions, delete markers or snapshots.",
     "DeleteBucketEncryption": "Succeeds and changes nothing.",
     "DeleteBucketLifecycle": "Removes all expiry rules of the bucket.",
@@ -70,7 +69,7 @@ NOTES: Final = {
     "GetPublicAccessBlock": "An existing configuration needs a key.",
     "PutPublicAccessBlock": _SEE_BLOCKS,
     "HeadBucket": "Reports the region `us-east-1`.",
-    "ListBuckets": "Pages with `max-buckets`. Nodes before release 0.3.0 report 1970 as the creation date.",
+    "ListBuckets": "Pages with `max-buckets`.",
     "ListMultipartUploads": "Sorted by key, and then by the time at which the upload began.",
     "ListObjectVersions": "In an unversioned bucket or a snapshot, each object is the version `null`.",
     "ListObjects": "Up to 1,000 keys per page. Later pages can include changes made since the first one.",
