@@ -17,7 +17,7 @@ import struct
 import sys
 import termios
 from collections.abc import Callable, Collection, Generator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Final
 
 IS_MACOS: Final = sys.platform == "darwin"
@@ -42,12 +42,13 @@ SYSTEM_NAMES: Final = frozenset(
 
 # From linux/falloc.h.
 _KEEP_SIZE, _PUNCH_HOLE = 1, 2
-# From Apple's fcntl.h, unistd.h, xattr.h, un.h, ucred.h and socket.h.
+# From Apple's fcntl.h, unistd.h, xattr.h, un.h, ucred.h, socket.h and acl.h.
 _F_PUNCHHOLE = 99
 _SYNC_VOLUME_FULLSYNC, _SYNC_VOLUME_WAIT = 1, 2
 _XATTR_NOFOLLOW = 1
 _SOL_LOCAL, _LOCAL_PEERCRED, _LOCAL_PEERPID, _XUCRED_BYTES = 0, 1, 2, 76
 _SO_NWRITE = 0x1024
+_ACL_TYPE_EXTENDED = 0x100
 
 _USER_NAMESPACE = "user."
 
@@ -211,6 +212,27 @@ def _read_sized(read: Callable[[object, ctypes.c_size_t], int]) -> bytes:
     buffer = ctypes.create_string_buffer(read(None, ctypes.c_size_t(0)) + 1)
     n_bytes = read(buffer, ctypes.c_size_t(len(buffer)))
     return buffer.raw[:n_bytes]
+
+
+def read_macos_acl(path: str) -> list[str]:
+    """Return the entries of a file's macOS ACL, as TYPE:UUID:NAME:ID:FLAGS:PERMISSIONS. Linux has none."""
+    if not IS_MACOS:
+        return []
+    library = ctypes.CDLL(None, use_errno=True)
+    library.acl_get_link_np.restype = library.acl_to_text.restype = ctypes.c_void_p
+    with ExitStack() as allocations:
+
+        def adopt(address: int | None) -> ctypes.c_void_p:
+            if not address:
+                raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), path)
+            allocations.callback(library.acl_free, pointer := ctypes.c_void_p(address))
+            return pointer
+
+        acl = library.acl_get_link_np(os.fsencode(path), _ACL_TYPE_EXTENDED)
+        if not acl and ctypes.get_errno() in (errno.ENOENT, errno.ENOTSUP, errno.EOPNOTSUPP):
+            return []
+        _header, *entries = ctypes.string_at(adopt(library.acl_to_text(adopt(acl), None))).splitlines()
+        return [os.fsdecode(entry) for entry in entries]
 
 
 # --- sockets

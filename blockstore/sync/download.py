@@ -27,7 +27,12 @@ from blockstore.devices.sparse_file import copy_from_tree
 from blockstore.errors import BlockStoreError, Corrupt, FileChanged, NotFound
 from blockstore.portability import get_xattr, set_xattr
 from blockstore.sync.entry_filter import EntryFilter
-from blockstore.sync.file_permissions import open_private, read_stale_acls, remove_stale_acls
+from blockstore.sync.file_permissions import (
+    check_replaceable,
+    open_private,
+    read_stale_acls,
+    remove_stale_acls,
+)
 from blockstore.sync.filter_rules import INCLUDE_ALL, PathFilter
 from blockstore.sync.protected import StoreNotCopied, check_target, why_protected
 from blockstore.sync.small_files import SMALL_BYTES_MAX, SmallFileBatch, SmallFileEntry
@@ -424,6 +429,7 @@ def create_atomically(path: str, temp_name: str = "", *, replace: bool = False) 
     temp_path = os.path.join(os.path.dirname(path), temp_name or new_temp_name())
     if not replace and os.path.lexists(path):
         raise exists_error(path)
+    check_replaceable(path)
     with hide_temp_path(path, temp_path):
         try:
             if temp_name:
@@ -499,6 +505,7 @@ def write_file(path: str, data: bytes, temp_name: str, finish: Callable[[int], o
     """
     temp_path = os.path.join(os.path.dirname(path), temp_name or new_temp_name())
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+    check_replaceable(path)
     with hide_temp_path(path, temp_path):
         try:
             descriptor = os.open(temp_path, flags, 0o600)

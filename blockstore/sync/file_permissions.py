@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from blockstore.models.tree_acls import ACCESS_ACL, ACL_NAMES
-from blockstore.portability import get_xattr, list_xattrs, remove_xattr, set_xattr
+from blockstore.portability import get_xattr, list_xattrs, read_macos_acl, remove_xattr, set_xattr
 
 
 def stat_regular_file(name: str, folder_fd: int) -> os.stat_result | None:
@@ -28,6 +28,7 @@ def inherit_permissions(descriptor: int, path: Path, replaced: os.stat_result) -
     The set-user-ID and set-group-ID bits are dropped, because the content changes. If the group cannot be
     kept, the new group gets no access.
     """
+    check_replaceable(str(path))
     for uid, gid in ((-1, replaced.st_gid), (replaced.st_uid, -1)):
         with suppress(OSError):
             os.fchown(descriptor, uid, gid)
@@ -41,6 +42,19 @@ def inherit_permissions(descriptor: int, path: Path, replaced: os.stat_result) -
             set_xattr(descriptor, ACCESS_ACL, get_xattr(str(path), ACCESS_ACL))
     with suppress(OSError):  # Some file systems, such as FAT, have no modes.
         os.fchmod(descriptor, mode)
+
+
+def check_replaceable(path: str) -> None:
+    """Raise `OSError` if a file has entries in its macOS ACL that its replacement would not inherit."""
+    if any(",inherited" not in entry for entry in read_macos_acl(path)):
+        raise OSError(
+            errno.ENOTSUP, "the local file would lose its macOS ACL, which `chmod -N` removes", path
+        )
+
+
+def has_custom_macos_acl(path: str) -> bool:
+    """Return True for more than the entry with which macOS protects standard folders, such as Documents."""
+    return any(not entry.endswith(":everyone:12:deny:delete") for entry in read_macos_acl(path))
 
 
 def open_private(path: str, flags: int) -> int:

@@ -34,6 +34,7 @@ from blockstore.sync.download import (
     raise_on_skipped,
 )
 from blockstore.sync.entry_filter import EntryFilter
+from blockstore.sync.file_permissions import has_custom_macos_acl
 from blockstore.sync.filter_rules import INCLUDE_ALL, PathFilter
 from blockstore.sync.protected import STORE_IN_USE, StoreNotCopied, check_source, why_protected
 from blockstore.sync.stable_read import copy_stable, read_small
@@ -168,6 +169,8 @@ class _TreeUpload:
                 is_same = previous is not None and n_before == self.n_names - self._n_equal
                 if previous is None or not is_same or not _has_attributes(previous, entry.path):
                     upload_attributes(self._tree, entry.path, path, self._on_skipped)
+                else:
+                    _report_macos_acl(entry.path, self._on_skipped)
                 self._n_equal += previous is not None
                 self._advance(1, 0)
 
@@ -220,6 +223,7 @@ class _TreeUpload:
                 self._replace(entry, path, status, first)
             else:
                 self._n_equal += 1
+                _report_macos_acl(entry.path, self._on_skipped)
                 if self._replaces:
                     self._update_attributes(entry, path, status, previous)
                 else:
@@ -266,8 +270,8 @@ class _TreeUpload:
     def _report_missing_xattrs(self, source: str, existing: TreeEntry) -> None:
         """Report the attributes that an accepted copy lacks, so that a repetition does not hide them."""
         xattrs = _xattrs(source)
-        if xattrs.keys() - existing.xattrs.keys() and _can_store(xattrs, source, self._on_skipped):
-            reason = "its existing copy lacks some extended attributes, which --replace would add"
+        if xattrs.items() - existing.xattrs.items() and _can_store(xattrs, source, self._on_skipped):
+            reason = "its existing copy has other extended attributes, which --replace would update"
             self._on_skipped(source, OSError(errno.ENODATA, reason, source))
 
     def _update_attributes(
@@ -400,6 +404,7 @@ def _build_entry(
     xattrs, mtime, atime = _xattrs(file), clamp_time(status.st_mtime_ns), clamp_time(status.st_atime_ns)
     if not _can_store(xattrs, path, on_left_out):
         xattrs = {}
+    _report_macos_acl(path, on_left_out)
     if mtime != status.st_mtime_ns:
         message = (
             "its modification time could not be copied: file trees do not support dates after "
@@ -410,6 +415,12 @@ def _build_entry(
     return NewTreeEntry(
         name, status.st_mode, status.st_uid, status.st_gid, mtime, atime, xattrs, status.st_rdev, data
     )
+
+
+def _report_macos_acl(path: str, on_left_out: OnSkipped) -> None:
+    if has_custom_macos_acl(path):
+        reason = "its macOS ACL could not be copied: file trees store only POSIX ACLs"
+        on_left_out(path, OSError(errno.ENOTSUP, reason, path))
 
 
 def _can_store(xattrs: Mapping[str, bytes], path: str, on_left_out: OnSkipped) -> bool:

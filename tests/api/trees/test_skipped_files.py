@@ -132,3 +132,14 @@ def test_download_skips_items_that_need_privileges(
     assert (report["names"], sorted(entry["name"] for entry in report["left_out"])) == (1, ["/ping", "/pipe"])
     result = command("fs", "cp", "system:/ping", tmp_path / "one", code=64)
     assert (tmp_path / "one").read_text() == "1"
+
+
+@pytest.mark.parametrize("name", ["user.old", "user.new"])
+def test_repeated_upload_reports_attributes_that_it_does_not_update(tree, tmp_path: Path, name) -> None:
+    (tmp_path / "file").touch()
+    os.setxattr(tmp_path / "file", "user.old", b"1")
+    for _ in range(2):
+        tree.copy_in(tmp_path, "/copy")
+    os.setxattr(tmp_path / "file", name, b"2")
+    with pytest.raises(OSError, match="--replace would update"):
+        tree.copy_in(tmp_path, "/copy")

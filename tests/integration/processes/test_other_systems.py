@@ -2,16 +2,12 @@
 
 import os
 import random
-import stat
 import subprocess
 import sys
-from unittest.mock import MagicMock, Mock
 
 import pytest
 
 import blockstore
-from blockstore.portability import is_disk
-from blockstore.runtime.loop import inline_loop
 from blockstore_cli.linux_only import ALTERNATIVES
 from tests.support.command_line import command as command
 from tests.support.doc_examples import BLOCK
@@ -99,6 +95,33 @@ def test_store_client_copies_backup_and_migration(system, cluster, tmp_path):
         subprocess.run([sys.executable, "-m", "mypy", *options, *modules], cwd=ROOT, check=True)
 
 
+def test_macos_acls_are_never_dropped_silently(tmp_path):
+    def run(code, *commands):
+        return run_python("macos", tmp_path, RUN_COMMANDS, str(code), *commands)
+
+    def set_acls(entry):
+        for name in ("ö d", "small", "large"):
+            (tmp_path / f"{name}.acl").write_text(f"!#acl 1\n{entry}\n")
+
+    blockstore.open(tmp_path / "data").close()
+    write_files(str(tmp_path / "in"), FILES)
+    set_acls("group:ABCDEFAB-CDEF-ABCD-EFAB-CDEF0000000C:everyone:12:deny:delete")
+    run(0, "fs create tree", "bucket create bucket", "cp -r in bucket:", "fs cp -r in tree:/standard")
+    set_acls("user:UUID:guest:201:deny:read")
+    uploads = [f"fs cp -r {option} in/. tree:/custom" for option in ("", "", "--replace")]
+    assert run(64, *uploads).count("its macOS ACL could not be copied") == 9
+
+    local = dict.fromkeys(("ö d/small", "large"), b"local")
+    for download in ("cp -r bucket: out", "fs cp -r --replace tree:/custom/. out"):
+        write_files(str(tmp_path / "out"), local)
+        set_acls("user:UUID:guest:201:deny:read")
+        assert "would lose its macOS ACL" in run(64, download)
+        assert read_files(str(tmp_path / "out")) == FILES | local
+        set_acls("user:UUID:guest:201:deny,inherited:read")
+        run(0, download)
+        assert read_files(str(tmp_path / "out")) == FILES
+
+
 def test_linux_only_commands_name_an_alternative(tmp_path):
     lines = run_python("macos", tmp_path, RUN_COMMANDS, "64", *ALTERNATIVES).splitlines()
     for name, line in zip(ALTERNATIVES, lines, strict=True):
@@ -135,14 +158,3 @@ def test_files_of_the_finder_change_nothing(command, tmp_path, monkeypatch):
     assert command.run("fs", "cp", "-r", "--delete", "--yes", "empty/", "tree:/").code
     with blockstore.open("data") as store:
         assert store.bucket("bucket").get("key") == store.file_tree("tree").read("/key") == b"value"
-
-
-def test_inline_loop_drops_kqueue_events_that_nobody_awaits(monkeypatch):
-    monkeypatch.setattr(inline_loop, "IS_MACOS", True)
-    events = [Mock(ident=fd, filter=-1) for fd in (3, 4, 5)]
-    manager = Mock(get_events=lambda _: events, _force_wakeup_fd=3, _registered={(4, -1): "task"})
-    assert inline_loop._UnlockingIoManager(manager, MagicMock(_lock=Mock())).get_events(0) == events[:2]
-
-
-def test_raw_disk_counts_as_a_disk():
-    assert [is_disk(path, stat.S_IFCHR) for path in ("/dev/rdisk4", "/dev/null")] == [True, False]

@@ -17,10 +17,12 @@ import struct
 import sys
 import time
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 
 LINUX = SimpleNamespace(**vars(os))
 LIBC = ctypes.CDLL(None, use_errno=True)
+LIBC.strdup.restype = ctypes.c_void_p
 F_FULLFSYNC, F_PUNCHHOLE = 51, 99
 MISSING_ON_MACOS = {
     os: """fdatasync posix_fadvise posix_fallocate POSIX_FADV_DONTNEED POSIX_FADV_WILLNEED listxattr getxattr
@@ -79,6 +81,16 @@ def removexattr(file, name):
     LINUX.removexattr(**file, attribute=b"user." + name)
 
 
+def acl_get_link_np(path, kind):
+    """Return the text of the file NAME.acl in the working directory as the ACL of every file called NAME."""
+    assert kind == 0x100
+    text = Path(f"{os.path.basename(os.fsdecode(path))}.acl")
+    if os.path.lexists(path) and os.path.exists(text):
+        return LIBC.strdup(text.read_bytes())
+    ctypes.set_errno(errno.ENOENT)
+    return None
+
+
 def control_file(fd, command, argument=0, original=fcntl.fcntl):
     if command == F_FULLFSYNC:
         log("full sync")
@@ -122,6 +134,9 @@ def emulate_macos():
             module.__all__ = [name for name in module.__all__ if hasattr(module, name)]
     xattrs = (listxattr, getxattr, setxattr, removexattr)
     replace_c_library(
+        acl_get_link_np=acl_get_link_np,
+        acl_to_text=lambda acl, _length: LIBC.strdup(acl),
+        acl_free=LIBC.free,
         fsync_volume_np=lambda fd, flags: LIBC.syncfs(fd) if flags == 3 else errno.EINVAL,
         **{prefix + call.__name__: partial(call_xattr, call) for call in xattrs for prefix in ("", "f")},
     )
