@@ -96,9 +96,8 @@ class BucketPlan:
     extraneous: list[SyncChange]
     n_equal: int
     left_out: list[SkippedEntry]
-    spellings: Mapping[str, str] = field(
-        default_factory=dict
-    )  # local paths that the source spells differently
+    spellings: Mapping[str, str] = field(default_factory=dict)
+    """The local paths that the source spells differently."""
 
 
 async def plan_sync(

@@ -28,7 +28,6 @@ def inherit_permissions(descriptor: int, path: Path, replaced: os.stat_result) -
     The set-user-ID and set-group-ID bits are dropped, because the content changes. If the group cannot be
     kept, the new group gets no access.
     """
-    check_replaceable(str(path))
     for uid, gid in ((-1, replaced.st_gid), (replaced.st_uid, -1)):
         with suppress(OSError):
             os.fchown(descriptor, uid, gid)

@@ -20,7 +20,7 @@ from typing import Self
 
 from blockstore.errors import NO_SPACE, InvalidRequest, NoSpace
 from blockstore.sync.file_comparison import SyncAttributes
-from blockstore.sync.file_permissions import inherit_permissions, stat_regular_file
+from blockstore.sync.file_permissions import check_replaceable, inherit_permissions, stat_regular_file
 from blockstore.sync.protected import check_target, why_protected
 from blockstore.sync.reporting import SkippedEntry
 
@@ -173,6 +173,7 @@ class PartFile:
     def __enter__(self) -> Self:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
         try:
+            check_replaceable(str(self.path))
             replaced = stat_regular_file(self._name, self._folder)
             self._fd = os.open(self._part, flags, 0o666 if replaced is None else 0o600, dir_fd=self._folder)
             if replaced is not None:

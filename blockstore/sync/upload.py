@@ -278,7 +278,7 @@ class _TreeUpload:
         self, entry: os.DirEntry[str], path: str, status: os.stat_result, existing: TreeEntry
     ) -> None:
         """Update the attributes of a tree entry whose content is up to date."""
-        stored, xattrs = existing.stat(), _xattrs(entry.path)
+        stored, xattrs = existing.stat(), _xattrs(entry.path, existing.xattrs)
         current = existing.xattrs
         if current != xattrs and stored.st_nlink > 1:  # Another name may have been updated since the listing.
             current = self._tree.getxattrs(path, follow_symlinks=False)
@@ -466,13 +466,16 @@ def upload_attributes(tree: UploadTarget, source: str, target: str, on_left_out:
     tree.set_attributes(target, mode=new.mode, uid=new.uid, gid=new.gid, ns=(new.atime, new.mtime))
 
 
-def _xattrs(file: int | str) -> dict[str, bytes]:
-    """Return the readable extended attributes of a local path or file descriptor."""
-    xattrs: dict[str, bytes] = {}
-    with suppress(OSError):  # The file system may not support extended attributes.
-        for name in list_xattrs(file):
-            with suppress(OSError):  # The attribute is inaccessible or was just removed.
-                xattrs[name] = get_xattr(file, name)
+def _xattrs(file: int | str, stored: Mapping[str, bytes] = {}) -> dict[str, bytes]:
+    """Return the extended attributes of a local file. Unreadable ones keep their `stored` value, if any."""
+    try:
+        names = list_xattrs(file)
+    except OSError as error:
+        return {} if error.errno in (errno.ENOTSUP, errno.ENOSYS) else dict(stored)
+    xattrs = {name: stored[name] for name in names if name in stored}
+    for name in names:
+        with suppress(OSError):  # The attribute is inaccessible or was just removed.
+            xattrs[name] = get_xattr(file, name)
     return xattrs
 
 

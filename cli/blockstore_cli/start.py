@@ -17,9 +17,8 @@ def main() -> None:
     pause_collector()
     try:
         try:
-            importlib.import_module(
-                "blockstore"
-            )  # It refuses an unsupported system before other imports fail.
+            # It refuses an unsupported system before other imports fail.
+            importlib.import_module("blockstore")
             from blockstore_cli.main import main as command
         except KeyboardInterrupt:
             print("Interrupted.", file=sys.stderr)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -143,3 +144,15 @@ def test_repeated_upload_reports_attributes_that_it_does_not_update(tree, tmp_pa
     os.setxattr(tmp_path / "file", name, b"2")
     with pytest.raises(OSError, match="--replace would update"):
         tree.copy_in(tmp_path, "/copy")
+
+
+@pytest.mark.parametrize("failing", ["list_xattrs", "get_xattr"])
+def test_unreadable_attributes_are_not_removed_from_the_copy(
+    tree, tmp_path: Path, monkeypatch, failing
+) -> None:
+    (tmp_path / "file").touch()
+    os.setxattr(tmp_path / "file", "user.tag", b"red")
+    tree.copy_in(tmp_path, "/copy")
+    monkeypatch.setattr(upload, failing, Mock(side_effect=PermissionError(errno.EACCES, "a test")))
+    tree.copy_in(tmp_path, "/copy", replace=True)
+    assert tree.getxattrs("/copy/file") == {"user.tag": b"red"}
