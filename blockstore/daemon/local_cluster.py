@@ -76,7 +76,8 @@ class LocalNode:
     @property
     def pid(self) -> int:
         """The process ID, or 0 if the daemon is not running."""
-        return self.process.pid if self.process is not None and self.process.poll() is None else 0
+        process = self.process  # Another thread may stop the daemon meanwhile.
+        return process.pid if process is not None and process.poll() is None else 0
 
     @property
     def running(self) -> bool:
@@ -167,8 +168,8 @@ class LocalNode:
 
     def _signal(self, signum: signal.Signals) -> None:
         """Send a signal to the daemon process, if there is one."""
-        if self.process is not None:
-            self.process.send_signal(signum)  # This does nothing after the process has been reaped.
+        if (process := self.process) is not None:
+            process.send_signal(signum)  # This does nothing after the process has been reaped.
 
     def _reap(self, seconds: float | None) -> None:
         """Wait for the process to exit, kill it after `seconds`, and close its pipes."""
