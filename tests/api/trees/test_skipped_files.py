@@ -77,7 +77,7 @@ def test_oversized_xattrs_are_skipped(tree, tmp_path: Path, monkeypatch: pytest.
         (tmp_path / name).write_bytes(b"1" * size)
     xattrs = {name: {"user.a": b"1" * (1 if name == "f" else 8_192)} for name in ("f", "d", "small", "large")}
 
-    def xattrs_of(file: int | str) -> dict[str, bytes]:
+    def xattrs_of(file: int | str, _stored=None) -> dict[str, bytes]:
         path = os.readlink(f"/proc/self/fd/{file}") if isinstance(file, int) else file
         return xattrs.get(os.path.basename(path), {})
 
