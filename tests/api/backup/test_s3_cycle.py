@@ -75,7 +75,7 @@ def test_backup_cycle(
 
 def test_files_of_the_finder_that_were_uploaded_with_a_repository(command, store, target, monkeypatch):
     monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", "correct horse")
-    store.create_bucket("photos").put("key", b"value")
+    store.create_bucket("browsed").put("key", b"value")
     command("backup", "init", REPOSITORY)
     assert "contains no backups" in command.run("backup", "verify", REPOSITORY).err
     command("backup", "run", REPOSITORY)
