@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import stat
 from collections.abc import Mapping
 from contextlib import suppress
@@ -45,10 +46,19 @@ def inherit_permissions(descriptor: int, path: Path, replaced: os.stat_result) -
 
 def check_replaceable(path: str) -> None:
     """Raise `OSError` if a file has entries in its macOS ACL that its replacement would not inherit."""
-    if any(",inherited" not in entry for entry in read_macos_acl(path)):
+    if not (entries := read_macos_acl(path)):
+        return
+    # An entry stays marked as inherited after the file has moved, or its directory's ACL has changed.
+    parent = read_macos_acl(os.path.realpath(os.path.dirname(path)))
+    inherited = {_strip_flags(entry) for entry in parent if ",file_inherit" in entry}
+    if any(",inherited" not in entry or _strip_flags(entry) not in inherited for entry in entries):
         raise OSError(
             errno.ENOTSUP, "the local file would lose its macOS ACL, which `chmod -N` removes", path
         )
+
+
+def _strip_flags(entry: str) -> str:
+    return re.sub(r"(:allow|:deny),[^:]*", r"\1", entry)
 
 
 def has_custom_macos_acl(path: str) -> bool:

@@ -99,8 +99,8 @@ def test_macos_acls_are_never_dropped_silently(tmp_path):
     def run(code, *commands):
         return run_python("macos", tmp_path, RUN_COMMANDS, str(code), *commands)
 
-    def set_acls(entry):
-        for name in ("ö d", "small", "large"):
+    def set_acls(entry, names=("out", "ö d", "small", "large")):
+        for name in names:
             (tmp_path / f"{name}.acl").write_text(f"!#acl 1\n{entry}\n")
 
     blockstore.open(tmp_path / "data").close()
@@ -118,6 +118,9 @@ def test_macos_acls_are_never_dropped_silently(tmp_path):
         assert "would lose its macOS ACL" in run(64, download)
         assert read_files(str(tmp_path / "out")) == FILES | local
         set_acls("user:UUID:guest:201:deny,inherited:read")
+        assert "would lose its macOS ACL" in run(64, download)  # They came from another directory.
+        assert read_files(str(tmp_path / "out")) == FILES | local
+        set_acls("user:UUID:guest:201:deny,file_inherit,directory_inherit:read", ("out", "ö d"))
         run(0, download)
         assert read_files(str(tmp_path / "out")) == FILES
 
