@@ -39,6 +39,8 @@ SYSTEM_NAMES: Final = frozenset(
     {"lost+found", ".DS_Store", ".fseventsd", ".Spotlight-V100", ".TemporaryItems", ".Trashes"}
 )
 """What mkfs and macOS put into a directory that its user takes for empty."""
+ENOATTR: Final[int] = getattr(errno, "ENOATTR", errno.ENODATA)
+"""The error for an extended attribute that does not exist."""
 
 # From linux/falloc.h.
 _KEEP_SIZE, _PUNCH_HOLE = 1, 2

@@ -22,7 +22,7 @@ from blockstore.ids import MiB
 from blockstore.models.tree import XATTR_BYTES_MAX, clamp_time
 from blockstore.models.tree_acls import plan_xattr_copy
 from blockstore.models.tree_rules import DEPTH_MAX, check_xattrs
-from blockstore.portability import get_xattr, list_xattrs
+from blockstore.portability import ENOATTR, get_xattr, list_xattrs
 from blockstore.sync.download import (
     Copied,
     OnProgress,
@@ -269,7 +269,7 @@ class _TreeUpload:
 
     def _report_missing_xattrs(self, source: str, existing: TreeEntry) -> None:
         """Report the attributes that an accepted copy lacks, so that a repetition does not hide them."""
-        xattrs = _xattrs(source)
+        xattrs = _xattrs(source, source, self._on_skipped)
         if xattrs.items() - existing.xattrs.items() and _can_store(xattrs, source, self._on_skipped):
             reason = "its existing copy has other extended attributes, which --replace would update"
             self._on_skipped(source, OSError(errno.ENODATA, reason, source))
@@ -278,7 +278,7 @@ class _TreeUpload:
         self, entry: os.DirEntry[str], path: str, status: os.stat_result, existing: TreeEntry
     ) -> None:
         """Update the attributes of a tree entry whose content is up to date."""
-        stored, xattrs = existing.stat(), _xattrs(entry.path, existing.xattrs)
+        stored, xattrs = existing.stat(), _xattrs(entry.path, entry.path, self._on_skipped, existing.xattrs)
         current = existing.xattrs
         if current != xattrs and stored.st_nlink > 1:  # Another name may have been updated since the listing.
             current = self._tree.getxattrs(path, follow_symlinks=False)
@@ -398,12 +398,18 @@ def _open(path: str, flags: int) -> int:
 
 
 def _build_entry(
-    file: int | str, path: str, status: os.stat_result, data: bytes, on_left_out: OnSkipped
+    file: int | str,
+    path: str,
+    status: os.stat_result,
+    data: bytes,
+    on_left_out: OnSkipped,
+    stored_xattrs: Mapping[str, bytes] = {},
 ) -> NewTreeEntry:
     """Build the tree entry for a local path or descriptor, and report attributes that a tree cannot store."""
-    xattrs, mtime, atime = _xattrs(file), clamp_time(status.st_mtime_ns), clamp_time(status.st_atime_ns)
+    xattrs = _xattrs(file, path, on_left_out, stored_xattrs)
+    mtime, atime = clamp_time(status.st_mtime_ns), clamp_time(status.st_atime_ns)
     if not _can_store(xattrs, path, on_left_out):
-        xattrs = {}
+        xattrs = dict(stored_xattrs)
     _report_macos_acl(path, on_left_out)
     if mtime != status.st_mtime_ns:
         message = (
@@ -451,31 +457,47 @@ def is_up_to_date(existing: os.stat_result, mode: int, size: int, mtime: int) ->
 
 
 def _has_attributes(existing: TreeEntry, source: str) -> bool:
-    """Return True if a tree directory has the same attributes as the local directory `source`."""
-    stored, local = existing.stat(), os.stat(source)
+    """Return True if a tree directory is known to have the attributes of the local directory `source`."""
+    stored, local, errors = existing.stat(), os.stat(source), list[object]()
+    xattrs = _xattrs(source, source, lambda _, error: errors.append(error))
     return (stored.st_mode, stored.st_uid, stored.st_gid, stored.st_mtime_ns) == (
         local.st_mode, local.st_uid, local.st_gid, clamp_time(local.st_mtime_ns)
-    ) and existing.xattrs == _xattrs(source)  # fmt: skip
+    ) and existing.xattrs == xattrs and not errors  # fmt: skip
 
 
 def upload_attributes(tree: UploadTarget, source: str, target: str, on_left_out: OnSkipped) -> None:
     """Copy the attributes of the local directory `source` to the tree directory `target`."""
-    new = _build_entry(source, source, os.stat(source), b"", on_left_out)
-    if changes := plan_xattr_copy(new.mode, new.xattrs, tree.getxattrs(target)):
+    stored = tree.getxattrs(target)
+    new = _build_entry(source, source, os.stat(source), b"", on_left_out, stored)
+    if changes := plan_xattr_copy(new.mode, new.xattrs, stored):
         tree.setxattrs(target, changes)
     tree.set_attributes(target, mode=new.mode, uid=new.uid, gid=new.gid, ns=(new.atime, new.mtime))
 
 
-def _xattrs(file: int | str, stored: Mapping[str, bytes] = {}) -> dict[str, bytes]:
-    """Return the extended attributes of a local file. Unreadable ones keep their `stored` value, if any."""
+def _xattrs(
+    file: int | str, path: str, on_left_out: OnSkipped, stored: Mapping[str, bytes] = {}
+) -> dict[str, bytes]:
+    """Return a local file's extended attributes. Report unreadable ones, which keep their `stored` value."""
+
+    def is_absent(subject: str, error: OSError, absent_errnos: Sequence[int]) -> bool:
+        if error.errno in absent_errnos:
+            return True
+        if error.errno != errno.ENOENT:  # A file that was just deleted is not reported.
+            on_left_out(path, OSError(errno.ENODATA, f"{subject} could not be read: {error.strerror}", path))
+        return False
+
     try:
         names = list_xattrs(file)
     except OSError as error:
-        return {} if error.errno in (errno.ENOTSUP, errno.ENOSYS) else dict(stored)
-    xattrs = {name: stored[name] for name in names if name in stored}
+        unsupported = errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS
+        return {} if is_absent("its extended attributes", error, unsupported) else dict(stored)
+    xattrs: dict[str, bytes] = {}
     for name in names:
-        with suppress(OSError):  # The attribute is inaccessible or was just removed.
+        try:
             xattrs[name] = get_xattr(file, name)
+        except OSError as error:
+            if not is_absent(f"its extended attribute {name!r}", error, [ENOATTR]) and name in stored:
+                xattrs[name] = stored[name]
     return xattrs
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import struct
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -77,7 +78,7 @@ def test_oversized_xattrs_are_skipped(tree, tmp_path: Path, monkeypatch: pytest.
         (tmp_path / name).write_bytes(b"1" * size)
     xattrs = {name: {"user.a": b"1" * (1 if name == "f" else 8_192)} for name in ("f", "d", "small", "large")}
 
-    def xattrs_of(file: int | str, _stored=None) -> dict[str, bytes]:
+    def xattrs_of(file: int | str, *_) -> dict[str, bytes]:
         path = os.readlink(f"/proc/self/fd/{file}") if isinstance(file, int) else file
         return xattrs.get(os.path.basename(path), {})
 
@@ -147,12 +148,18 @@ def test_repeated_upload_reports_attributes_that_it_does_not_update(tree, tmp_pa
 
 
 @pytest.mark.parametrize("failing", ["list_xattrs", "get_xattr"])
-def test_unreadable_attributes_are_not_removed_from_the_copy(
-    tree, tmp_path: Path, monkeypatch, failing
-) -> None:
+def test_unreadable_attributes_are_reported_and_kept(tree, tmp_path: Path, monkeypatch, failing) -> None:
     (tmp_path / "file").touch()
+    (tmp_path / "folder").mkdir()
     os.setxattr(tmp_path / "file", "user.tag", b"red")
+    acl = struct.pack("<I" + "HHi" * 3, 2, 1, 7, -1, 4, 0, -1, 32, 0, -1)  # Only the owner has access.
+    os.setxattr(tmp_path / "folder", "system.posix_acl_default", acl)
     tree.copy_in(tmp_path, "/copy")
     monkeypatch.setattr(upload, failing, Mock(side_effect=PermissionError(errno.EACCES, "a test")))
-    tree.copy_in(tmp_path, "/copy", replace=True)
+    skipped = []
+    for target, replace in (("/copy", False), ("/copy", True), ("/new", False), ("/new", False)):
+        skipped.clear()
+        tree.copy_in(tmp_path, target, replace=replace, on_left_out=lambda path, _: skipped.append(path))
+        assert [skipped.count(str(tmp_path / name)) for name in ("file", "folder")] == [1, 1]
     assert tree.getxattrs("/copy/file") == {"user.tag": b"red"}
+    assert tree.getxattrs("/copy/folder") == {"system.posix_acl_default": acl}
