@@ -132,7 +132,10 @@ def max_backoff_seconds(location: ClusterLocation) -> float:
 async def _fetch_first_view(
     cluster: ClusterSession, timeout: float, may_be_queued: Callable[[], bool]
 ) -> None:
-    """Fetch a view. The default timeout restarts, for up to `OPERATION_SECONDS`, while `may_be_queued`."""
+    """Fetch a view. The default timeout only detects a wrong address.
+
+    It restarts, for up to `OPERATION_SECONDS`, while a node says that it is not ready, or `may_be_queued`.
+    """
     now = cluster.caller.now
     last_start = now() + OPERATION_SECONDS - timeout
     while True:
@@ -141,7 +144,8 @@ async def _fetch_first_view(
             await cluster.retry(partial(cluster.fetch_view, "", deadline), deadline)
         except Unavailable as error:
             is_silent = isinstance(error.__cause__, DeadlineExceeded | ConnectionLost)
-            if not (timeout is CONNECT_SECONDS and is_silent and now() < last_start and may_be_queued()):
+            has_node = type(error.__cause__) is Unavailable or (is_silent and may_be_queued())
+            if not (timeout is CONNECT_SECONDS and has_node and now() < last_start):
                 raise
         else:
             return

@@ -90,10 +90,10 @@ class Disruptions:
     async def _inject(self, fault: Fault, node: LocalNode) -> None:
         self._report.mark(f"{fault.kind} on node {node.node} for {fault.hold:.1f} s")
         blackouts = BlackoutLog(self._site.cluster.directory)
-        if fault.kind == "blackout":
+        if fault.kind in ALONE:
             blackouts.toggle()
         await self._faults.inject(fault, node)
-        if fault.kind == "blackout":
+        if fault.kind in ALONE:
             blackouts.toggle()
         await self._faults.restart_exited()
         await self._recovery.wait_until_live()
