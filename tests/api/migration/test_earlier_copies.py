@@ -9,6 +9,7 @@ from blockstore.migration import stages_driver
 from blockstore.migration.comparison import VolumeComparison
 from blockstore.mirroring.fetcher import ValueFetcher
 from blockstore.volume.maintenance.usage import UsageService
+from tests.support.command_line import command as command
 from tests.support.equal_checksums import checksummed
 from tests.support.store.migration import describe, fill
 
@@ -113,12 +114,14 @@ def test_dry_run_shows_policy_and_size(source, target):
     ]
 
 
-def test_dry_run_omits_a_size_that_is_still_being_counted(source, target, monkeypatch):
+def test_dry_run_omits_a_size_that_is_still_being_counted(source, target, monkeypatch, command, tmp_path):
     source.create_bucket("bucket")
     monkeypatch.setattr(UsageService, "report", Mock(side_effect=blockstore.Busy("counting")))
     monkeypatch.setattr(stages_driver, "REQUEST_SECONDS", 2.0)
     [volume] = source.migrate(target, dry_run=True).volumes
     assert (volume.size_bytes, volume.policy) == (None, "replicated(1,domain=disk)")
+    table = command("migrate", "--dry-run", "--store", tmp_path / "source", "--to", tmp_path / "target").out
+    assert f"{volume.policy} - new" in " ".join(table.split())
 
 
 def test_refused_write_gives_advice_about_migration(source, target, bucket):
@@ -128,3 +131,13 @@ def test_refused_write_gives_advice_about_migration(source, target, bucket):
             store.bucket("data").put("key", b"")
         assert "migrate --finish" in refusal.value.next_step
         assert "mirror" not in f"{refusal.value} {refusal.value.next_step}"
+
+
+def test_incomplete_first_copy_gives_advice_about_migration(source, target, monkeypatch):
+    source.create_bucket("data").put("key", b"x" * 500_000)
+    monkeypatch.setattr(ValueFetcher, "__init__", Mock(side_effect=blockstore.InvalidRequest("interrupted")))
+    with pytest.raises(blockstore.InvalidRequest, match="interrupted"):
+        source.migrate(target)
+    with pytest.raises(blockstore.errors.FirstCopyIncomplete) as refusal:
+        target.bucket("data").get("key", timeout=1)
+    assert "blockstore migrate" in refusal.value.next_step
