@@ -52,6 +52,9 @@ IN_PROCESS_BACKOFF_SECONDS_MAX = 0.016
 CONNECT_SECONDS = StallSeconds(5.0)
 """The default time to wait for a first response. Starting daemons respond within a second or two."""
 
+STATUS_CONNECT_SECONDS = StallSeconds(5.0)
+"""The same for a health check, which must report a node that is not ready instead of waiting for it."""
+
 
 CREDENTIALS_HINT = (
     "Pass a credential file with --credentials FILE (`credentials=` in Python), or set "
@@ -144,8 +147,12 @@ async def _fetch_first_view(
             await cluster.retry(partial(cluster.fetch_view, "", deadline), deadline)
         except Unavailable as error:
             is_silent = isinstance(error.__cause__, DeadlineExceeded | ConnectionLost)
-            has_node = type(error.__cause__) is Unavailable or (is_silent and may_be_queued())
-            if not (timeout is CONNECT_SECONDS and has_node and now() < last_start):
+            may_wait = (
+                (timeout is CONNECT_SECONDS or timeout is STATUS_CONNECT_SECONDS) and may_be_queued()
+                if is_silent
+                else timeout is CONNECT_SECONDS and type(error.__cause__) is Unavailable
+            )
+            if not may_wait or now() >= last_start:
                 raise
         else:
             return

@@ -62,7 +62,7 @@ class CliSettings:
             )
         return location
 
-    def open(self, *, create: bool = False) -> blockstore.Store:
+    def open(self, *, create: bool = False, timeout: float | None = None) -> blockstore.Store:
         """Open the selected store, for use in a `with` statement.
 
         A missing store is created only with `create`, so that a misspelled path does not become a new store.
@@ -75,6 +75,7 @@ class CliSettings:
                 self.store or None,
                 credentials=self.credentials or None,
                 create=create,
+                timeout=timeout,
                 read_only=self.read_only,
             )
 

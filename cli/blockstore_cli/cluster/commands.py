@@ -10,6 +10,7 @@ import click
 
 import blockstore
 from blockstore.admin.diagnosis import check_level, format_advice
+from blockstore.api.opening import STATUS_CONNECT_SECONDS
 from blockstore.daemon.setup import metrics_address, per_disk, readdressing, setup
 from blockstore.daemon.setup import recover as recovery
 from blockstore.daemon.setup.addresses import is_wildcard_address
@@ -443,7 +444,7 @@ def status() -> None:
     is unreachable.
     """
     try:
-        with settings().open() as store:
+        with settings().open(timeout=STATUS_CONNECT_SECONDS) as store:
             cluster_status = store.status(timeout=STATUS_SECONDS)
     except (Unavailable, QuorumLost) as error:
         print_result({"severity": 2, "sentence": str(error), "facts": [], "nodes": [], "volumes": []})
