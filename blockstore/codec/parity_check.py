@@ -29,7 +29,8 @@ def _is_consistent(k: int, m: int, pieces: Sequence[Buffer], without: int) -> bo
     """Return True if all shards except `without` agree with each other."""
     remaining = {shard: piece for shard, piece in enumerate(pieces) if shard != without}
     if k == 1:
-        return len({bytes(piece) for piece in remaining.values()}) == 1
+        first, *others = map(bytes, remaining.values())
+        return all(other == first for other in others)
     sources = dict(list(remaining.items())[:k])
     rest = list(remaining)[k:]
     rebuilt = erasure_code(k, m).reconstruct(sources, rest)
