@@ -50,7 +50,8 @@ def check_replaceable(path: str) -> None:
         return
     # An entry stays marked as inherited after the file has moved, or its directory's ACL has changed.
     parent = read_macos_acl(os.path.realpath(os.path.dirname(path)))
-    inherited = {_strip_flags(entry) for entry in parent if ",file_inherit" in entry}
+    inherited = (_strip_flags(entry) for entry in parent if ",file_inherit" in entry)
+    # Each search consumes the iterator, so the order must match too: the first applicable entry wins.
     if any(",inherited" not in entry or _strip_flags(entry) not in inherited for entry in entries):
         raise OSError(
             errno.ENOTSUP, "the local file would lose its macOS ACL, which `chmod -N` removes", path

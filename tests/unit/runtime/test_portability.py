@@ -3,8 +3,11 @@
 import stat
 from unittest.mock import MagicMock, Mock
 
+import pytest
+
 from blockstore.portability import is_disk
 from blockstore.runtime.loop import inline_loop
+from blockstore.sync import file_permissions
 
 
 def test_inline_loop_drops_kqueue_events_that_nobody_awaits(monkeypatch):
@@ -16,3 +19,16 @@ def test_inline_loop_drops_kqueue_events_that_nobody_awaits(monkeypatch):
 
 def test_raw_disk_counts_as_a_disk():
     assert [is_disk(path, stat.S_IFCHR) for path in ("/dev/rdisk4", "/dev/null")] == [True, False]
+
+
+def test_replacement_must_inherit_acl_entries_in_their_order(monkeypatch):
+    file, folder = (
+        [f"user:UUID:guest:201:{kind},{flag}:read" for kind in ("deny", "allow")]
+        for flag in ("inherited", "file_inherit")
+    )
+    monkeypatch.setattr(
+        file_permissions, "read_macos_acl", Mock(side_effect=[file, folder, file, folder[::-1]])
+    )
+    file_permissions.check_replaceable("file")
+    with pytest.raises(OSError, match="would lose"):
+        file_permissions.check_replaceable("file")
