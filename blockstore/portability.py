@@ -69,6 +69,11 @@ def is_system_name(name: str) -> bool:
     return name in SYSTEM_NAMES or name.startswith("._")
 
 
+def is_system_path(path: str) -> bool:
+    """Return True if any component of a relative path is a system name."""
+    return any(map(is_system_name, path.split("/")))
+
+
 def is_disk(path: str, mode: int) -> bool:
     """Return True for a block device, and for a raw disk of macOS, which is a character device."""
     return stat.S_ISBLK(mode) or (stat.S_ISCHR(mode) and os.path.realpath(path).startswith("/dev/rdisk"))

@@ -14,7 +14,7 @@ from typing import Any, Literal
 
 from blockstore.errors import InvalidRequest, NotFound, PermissionDenied, Unavailable
 from blockstore.ids import MiB
-from blockstore.portability import is_system_name
+from blockstore.portability import is_system_path
 from blockstore.runtime.interfaces import Buffer
 from blockstore.runtime.object_store import StoredFile
 from blockstore.s3_client.connection import S3Connection
@@ -153,7 +153,7 @@ class BucketStore:
         """Yield the files below `folder`, without folder markers, the probe and copied system files."""
         for entry in self._list_all(folder):
             # Web consoles create "" as a folder marker.
-            if entry.name not in {"", PROBE} and not any(map(is_system_name, entry.name.split("/"))):
+            if entry.name not in {"", PROBE} and not is_system_path(entry.name):
                 yield entry
 
     def _list_all(self, folder: str) -> Iterator[StoredFile]:

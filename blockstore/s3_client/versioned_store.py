@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NoReturn
 
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, PermissionDenied
-from blockstore.portability import is_system_name
+from blockstore.portability import is_system_path
 from blockstore.runtime.interfaces import Buffer
 from blockstore.runtime.object_store import ObjectStore, StoredFile
 from blockstore.s3_client.connection import S3Connection
@@ -86,7 +86,7 @@ class EarlierStore:
 
 def is_file_name(name: str) -> bool:
     """Return False for the probe, and for a key that no `ObjectStore` can have written."""
-    if any(map(is_system_name, name.split("/"))):
+    if is_system_path(name):
         return False
     return name != PROBE and name.isprintable() and {"", ".", ".."}.isdisjoint(name.split("/"))
 

@@ -8,14 +8,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cache, partial
+from itertools import chain
 from pathlib import Path, PurePosixPath
 from typing import BinaryIO, Protocol, cast
 
 from blockstore.errors import Corrupt, InvalidRequest, NotFound, PreconditionFailed
+from blockstore.portability import is_system_path
 from blockstore.runtime.loop.async_compat import checkpoint, run_in_thread
 from blockstore.sync import local_source
 from blockstore.sync.bucket_prefix import BucketOpener, BucketPrefix
 from blockstore.sync.content_comparison import file_opener, find_different
+from blockstore.sync.extraneous import nothing_to_copy
 from blockstore.sync.file_comparison import MTIME, SyncAttributes, format_mtime
 from blockstore.sync.filter_rules import INCLUDE_ALL, PathFilter
 from blockstore.sync.local_names import find_conflicts, refuse_conflicts, why_conflicting
@@ -351,17 +354,21 @@ def _source_name(part: SyncDirection, name: str) -> str:
 class CombinedDirection:
     """Combines directions that have the same target.
 
+    `parts` maps each direction to the top-level names that it copies, in which "" stands for everything.
     `refuse_collisions` receives the groups of sources that would get the same name, and must raise if
     there are any.
     """
 
     def __init__(
-        self, parts: Sequence[SyncDirection], refuse_collisions: Callable[[Sequence[Sequence[str]]], None]
+        self,
+        parts: Mapping[SyncDirection, Collection[str]],
+        refuse_collisions: Callable[[Sequence[Sequence[str]]], None],
     ) -> None:
-        self._parts, self._refuse_collisions = parts, refuse_collisions
+        self._parts, self._refuse_collisions = list(parts), refuse_collisions
+        self._empty_roots = {part: set(roots) for part, roots in parts.items()}
         self._part_of: dict[str, SyncDirection] = {}
         self.source = ", ".join(part.source for part in parts)
-        self.has_folders = parts[0].has_folders
+        self.has_folders = self._parts[0].has_folders
 
     def target_name(self, name: str) -> str:
         """Return the full name in the shared target for a relative name."""
@@ -370,6 +377,13 @@ class CombinedDirection:
     def reaches(self, name: str) -> bool:
         """Return True if the filter of any of the combined directions selects the name."""
         return any(part.reaches(name) for part in self._parts)
+
+    def check_deletable(self, names: Sequence[str]) -> None:
+        """Raise `NotFound` if a name belongs to a source in which `list_sources` has found nothing."""
+        for part, roots in self._empty_roots.items():
+            for name in filter(part.reaches, names) if roots else ():
+                for root in roots & {"", name.partition("/")[0]}:
+                    raise nothing_to_copy(_source_name(part, root))
 
     async def list_sources(
         self, opener: BucketOpener, progress: ProgressReporter
@@ -381,6 +395,10 @@ class CombinedDirection:
         for part in self._parts:
             sources, skipped = await part.list_sources(opener, progress)
             left_out += skipped
+            for name in chain(sources, (entry.relative_path for entry in skipped)):
+                root, _, rest = name.partition("/")
+                if not is_system_path(rest):
+                    self._empty_roots[part] -= {root} if is_system_path(root) else {"", root}
             for name, attributes in sources.items():
                 if self._part_of.setdefault(name, part) is part:
                     merged[name] = attributes

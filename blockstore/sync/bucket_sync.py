@@ -13,13 +13,13 @@ from functools import partial
 from itertools import chain
 from typing import Literal
 
-from blockstore.portability import is_system_name
+from blockstore.portability import is_system_path
 from blockstore.runtime.loop.async_compat import run_in_thread
-from blockstore.sync.bucket_directions import SyncDirection
+from blockstore.sync.bucket_directions import CombinedDirection, SyncDirection
 from blockstore.sync.bucket_prefix import BucketOpener
 from blockstore.sync.extraneous import split_blocking, with_parents
 from blockstore.sync.file_comparison import SyncAttributes, compare_attributes
-from blockstore.sync.local_names import apply_spellings, find_spellings
+from blockstore.sync.local_names import apply_spellings, differ_in_case, find_spellings
 from blockstore.sync.reporting import OnSkippedEntry, ProgressReporter, SkippedEntry
 from blockstore.sync.synchronizer import ComparisonResult, SyncChange, SyncPlanner, sync_steps
 
@@ -77,7 +77,7 @@ class BucketPlanner(SyncPlanner[SyncAttributes]):
 
     def is_source_empty(self, top: Mapping[str, SyncAttributes]) -> bool:
         """Return True if the source has no entries, not even skipped ones, apart from the system's."""
-        return all(is_system_name(path.partition("/")[0]) for path in chain(top, self._skipped))
+        return all(map(is_system_path, chain(top, self._skipped)))
 
     def compare(self, source: SyncAttributes, target: SyncAttributes) -> ComparisonResult:
         """Compare a source and a target entry by their attributes."""
@@ -120,6 +120,8 @@ async def plan_sync(
         direction.source, sources, targets, left_out, direction.reaches, by_checksum=by_checksum
     )
     to_delete = planner.find_extraneous().others if delete else []
+    if isinstance(direction, CombinedDirection):
+        direction.check_deletable(to_delete)
     changes: list[SyncChange] = []
     unknown: list[SyncChange] = []
     for change, verdict in planner.find_changes():
@@ -147,7 +149,10 @@ def _respell_targets(
     for name, spelling in spellings.items():
         attributes = targets.pop(name, None)
         if attributes is not None and (spelling in sources or direction.reaches(name)):
-            targets[spelling] = attributes
+            # Without a time, the content is compared.
+            targets[spelling] = (
+                SyncAttributes(attributes.size) if differ_in_case(name, spelling) else attributes
+            )
     return spellings
 
 

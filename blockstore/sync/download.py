@@ -114,12 +114,13 @@ def copy_out(
     selection: PathFilter = INCLUDE_ALL,
     *,
     replace: bool = False,
+    outdated: Collection[str] = (),
 ) -> Copied:
     """Copy the tree directory `source` to the new local directory `target`, or resume such a copy.
 
     Owners are preserved if this process may change file ownership. With `replace`, the target may exist and
     its entries are overwritten, except that a directory is never replaced by a file. No other process should
-    modify the target during the copy.
+    modify the target during the copy. Files at or below the local paths in `outdated` are never skipped.
 
     Raises:
         FileExistsError: The target or one of its entries exists and must not be replaced.
@@ -130,7 +131,9 @@ def copy_out(
     with (
         nullcontext(True) if replace and os.path.isdir(target) else _mark_unfinished(target) as target_existed
     ):
-        download = _TreeDownload(tree, target_existed, on_progress, on_left_out, entry_filter, replace)
+        download = _TreeDownload(
+            tree, target_existed, on_progress, on_left_out, entry_filter, replace, outdated
+        )
         download.fill(
             source, download.fetch_entries(source), target, status, tree.getxattrs(source), is_top=True
         )
@@ -147,6 +150,7 @@ class _TreeDownload:
         on_left_out: OnSkipped,
         entry_filter: EntryFilter,
         replaces: bool,
+        outdated: Collection[str],
     ) -> None:
         self._tree, self._target_existed, self._filter, self._replaces = (
             tree,
@@ -155,6 +159,7 @@ class _TreeDownload:
             replaces,
         )
         self._on_progress, self._on_skipped = on_progress, on_left_out
+        self._outdated = set(outdated)
         self._temp_name = "" if replaces else TEMP_NAME
         self._hard_link_paths: dict[int, str] = {}  # The first copied path of each hard-linked inode.
         self.n_names = self.n_bytes = 0
@@ -200,6 +205,8 @@ class _TreeDownload:
                         unlisted.add(entry.stat().st_ino)
                         continue
                     _make_folder(child_target, self._target_existed, self._replaces)
+                    if into in self._outdated:
+                        self._outdated.add(child_target)
                     self.fill(entry.path, children, child_target, entry.stat(), entry.xattrs)
                     self._advance(1, 0)
                 else:
@@ -267,6 +274,7 @@ class _TreeDownload:
             self._target_existed
             and _is_copied(target, first, status)
             and not self._is_retargeted(entry, target)
+            and self._outdated.isdisjoint((target, os.path.dirname(target)))
         ):
             if self._replaces and not _has_attributes(target, status, entry.xattrs):
                 download_attributes(self._tree, path, target, status, self._on_skipped)

@@ -95,6 +95,11 @@ def find_spellings(
     return spellings
 
 
+def differ_in_case(path: str, spelling: str) -> bool:
+    """Return True if a respelled entry may be the copy of a twin. HFS+ normalizes names by itself."""
+    return unicodedata.normalize("NFC", path) != unicodedata.normalize("NFC", spelling)
+
+
 def apply_spellings(root: str | os.PathLike[str], spellings: Mapping[str, str]) -> None:
     """Rename entries to the spellings from `find_spellings`, where the file system supports that."""
     for path in sorted(spellings, reverse=True):

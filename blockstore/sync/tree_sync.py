@@ -25,7 +25,7 @@ from blockstore.sync.download import DownloadSource as TreeToRead
 from blockstore.sync.entry_filter import build_selection
 from blockstore.sync.extraneous import Extraneous
 from blockstore.sync.filter_rules import INCLUDE_ALL, PathFilter
-from blockstore.sync.local_names import apply_spellings, find_spellings, fold_name
+from blockstore.sync.local_names import apply_spellings, differ_in_case, find_spellings, fold_name
 from blockstore.sync.protected import (
     STORE_IN_USE,
     StoreNotCopied,
@@ -285,7 +285,12 @@ def plan_mirror_download(
 
     def copy() -> Copied:
         apply_spellings(target, planner.spellings)
-        return copy_out(tree, source, target, on_progress, on_left_out, selection, replace=True)
+        outdated = {
+            os.path.join(target, new) for old, new in planner.spellings.items() if differ_in_case(old, new)
+        }
+        return copy_out(
+            tree, source, target, on_progress, on_left_out, selection, replace=True, outdated=outdated
+        )
 
     mirror = TreeMirror(planner, extraneous, target, remove, copy, finish)
     mirror.spared = spared

@@ -120,7 +120,7 @@ def build_multi_source_direction(
             parts.append(
                 UploadDirection(root, _prefix(parse_writable_address(target)), selection, follow_named=True)
             )
-    return CombinedDirection(parts, refuse_collisions)
+    return CombinedDirection(dict(zip(parts, names_by_root.values(), strict=True)), refuse_collisions)
 
 
 def refuse_overlap(source: ObjectAddress, target: ObjectAddress, delete: bool) -> None:

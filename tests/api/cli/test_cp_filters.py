@@ -122,6 +122,17 @@ def test_delete_with_several_sources_stays_below_them(command: CommandRunner, so
     assert listed(command, "sd") == sorted(set(NAMES) - {"docs/d.txt"})
 
 
+@pytest.mark.parametrize("sources", [("disk", "source/cache"), ("disk/", "source/cache/"), ("disk",)])
+def test_one_empty_source_deletes_nothing(command: CommandRunner, source: Path, sources) -> None:
+    command("bucket", "create", "disks", "--exist-ok")
+    command("put", "source/a.txt", "disks:disk/precious")
+    Path("disk/folder").mkdir(parents=True)
+    for _ in range(2):
+        command("cp", "-r", "--delete", "--yes", *sources, "disks:", code=66)
+        assert listed(command, "disks") == ["disk/precious"]
+        Path("disk/folder/.DS_Store").touch()
+
+
 @pytest.mark.parametrize("chosen", [(), ("--dry-run",), ("--include", "*.jpg", "--exclude", "*")])
 def test_an_empty_source_deletes_nothing(
     command: CommandRunner, source: Path, chosen: tuple[str, ...]

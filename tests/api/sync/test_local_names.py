@@ -103,6 +103,19 @@ def test_rename_converges(store: blockstore.Store, command: CommandRunner, line:
         assert read_files("out") == {**files, "a/key": b"1"}
 
 
+@pytest.mark.parametrize("line", MIRRORS)
+def test_copy_of_a_twin_with_equal_size_and_time_is_replaced(store, command, line: str) -> None:
+    files = {"readme": b"2", "a/b/x": b"2"}
+    for folder, contents in (("out", {"README": b"1", "A/b/x": b"1"}), ("in", files)):
+        write_files(folder, contents)
+        for name in contents:
+            os.utime(f"{folder}/{name}", (10**9, 10**9))
+    command("cp", "-r", "in", "k:")
+    store.file_tree("t").copy_in("in", "/")
+    command(*line.split())
+    assert read_files("out") == files
+
+
 def test_name_that_returns_during_the_copy_is_kept(store: blockstore.Store) -> None:
     write_files("out", {"z/README": b"1"})
     put(store, {"a/x": b"2", "z/x": b"3"})
