@@ -58,7 +58,7 @@ class ScriptedCommands:
         self.err = ""
 
     def to(self, store: ScriptedStore) -> None:
-        self._monkeypatch.setattr(CliSettings, "open", lambda self, create=False: store)
+        self._monkeypatch.setattr(CliSettings, "open", lambda self, **options: store)
 
     def __call__(self, line: str, code: int = 0) -> str:
         """Run a command and return its stdout. Its stderr is stored in `err`."""
