@@ -482,7 +482,10 @@ class NoSpace(BlockStoreError, OSError):
 
     system_code = errno.ENOSPC
     exit_code = 74  # EX_IOERR
-    next_step = "Delete data or add disks. Deleting works even when the store is full."
+    next_step = (
+        "Delete data or add disks. Deleting works even when the store is full. "
+        "If it fails too, remove other files from the disk."
+    )
 
     def _format_message(self) -> str:
         return f"No space left on {self.fields[0]}."

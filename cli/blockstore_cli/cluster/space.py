@@ -10,7 +10,7 @@ import click
 import blockstore
 from blockstore.admin.usable_space import find_usable_space, list_classes
 from blockstore.formatting import format_size
-from blockstore_cli.output import format_table, print_result
+from blockstore_cli.output import format_table, print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
 
 USES = {
@@ -37,6 +37,8 @@ def df() -> None:
     """
     with settings().open() as store:
         status = store.status()
+    if settings().read_only:
+        print_notice("With --read-only, disk sizes and free space may be placeholders. Use the system's df.")
     classes = list_classes(status)
     spaces = {
         text: find_usable_space(status, text) for text in sorted({volume.policy for volume in status.volumes})

@@ -168,7 +168,7 @@ def cp(
     copy.
 
     Include and exclude patterns are checked in the order given, and the first match wins. --delete does not
-    delete excluded files.
+    delete excluded files, and refuses several sources if one has a trailing slash.
     """
     is_upload = is_object_address(target)
     if any(is_object_address(source) == is_upload for source in sources):

@@ -56,3 +56,10 @@ def test_reopened_store_shows_what_snapshots_keep(tmp_path: Path, capsys: pytest
     [usage] = json.loads(capsys.readouterr().out)["estimated_usage"]
     assert [round(usage[f"{use}_bytes"] / 2**20) for use in ("live", "retained", "reclaimable")] == [3, 2, 1]
     assert usage["complete"]
+
+
+def test_read_only_store_warns_of_its_placeholders(tmp_path, capsys):
+    blockstore.open(tmp_path / "store").close()
+    for options in ([], ["--read-only"]):
+        assert main.run(["df", *options, "--store", str(tmp_path / "store")]) == 0
+        assert ("placeholders" in capsys.readouterr().err) == bool(options)
