@@ -132,7 +132,8 @@ class CephCluster:
         for name in ("mon", "mgr", *(f"osd.{number}" for number in osds)):
             (self._directory / name).mkdir()
         for number, device in enumerate(devices):
-            (self._directory / f"osd.{number}/block").symlink_to(device)
+            name = "block" if number < N_OSDS else "block.db"
+            (self._directory / f"osd.{number % N_OSDS}" / name).symlink_to(device)
         self.run("monmaptool", "--create", "--addv", "a", monitor, "--fsid", fsid, "monmap")
         self.run("ceph-mon", "--mkfs", "-i", "a", "--monmap", "monmap")
         self._spawn("mon", "a")
@@ -167,6 +168,26 @@ class CephCluster:
             [(*create, "replicated", *groups, "replicated"), (*create, "coded", *groups, "erasure", "ec42")]
         )
         self.run("ceph", "osd", "pool", "set", "coded", "allow_ec_overwrites", "true")
+        self.wait_until_clean()
+
+    def balance_replicas(self) -> None:
+        """Give each OSD equally many placement groups of the replicated pool.
+
+        CRUSH alone spreads so few groups unevenly: at 70% fill, one OSD can be nearly full.
+        """
+        self.run("ceph", "osd", "set-require-min-compat-client", "luminous")
+        self.run_concurrently(
+            [
+                (
+                    "ceph",
+                    "osd",
+                    "pg-upmap",
+                    group["pgid"],
+                    *((3 * index + index // 2 + n) % N_OSDS for n in range(3)),
+                )
+                for index, group in enumerate(self._query("pg", "ls-by-pool", "replicated")["pg_stats"])
+            ]
+        )
         self.wait_until_clean()
 
     def wait_until_clean(self) -> None:
@@ -233,7 +254,10 @@ def start_ceph(
     host: str = "127.0.0.1",
     devices: Sequence[str] = (),
 ) -> Generator[CephCluster]:
-    """Yield a running cluster in the new directory, and kill its daemons on exit."""
+    """Yield a running cluster in the new directory, and kill its daemons on exit.
+
+    `devices` lists one device per OSD for its data, and optionally another per OSD for its RocksDB.
+    """
     directory.mkdir()
     cluster = CephCluster(directory.resolve())
     try:

@@ -46,14 +46,14 @@ AGED_SECONDS = 30
 
 
 @contextmanager
-def _running_ceph() -> Generator[tuple[CephCluster, network.NamespaceNetwork]]:
+def _running_ceph(devices_per_osd: int = 1) -> Generator[tuple[CephCluster, network.NamespaceNetwork]]:
     with (
         temporary_folder("ceph-") as folder,
         network.NamespaceNetwork(CLIENT_HOST) as hosts,
         ExitStack() as stack,
     ):
         devices: list[str] = []
-        for number in range(N_OSDS):
+        for number in range(N_OSDS * devices_per_osd):
             with (folder / f"{number}.image").open("xb") as image:
                 image.truncate(DISK_BYTES)
             devices.append(
@@ -101,6 +101,7 @@ def _measure_link() -> tuple[list[float], list[float]]:
 
 def _age_ceph(ceph: CephCluster, n_bytes: int) -> float:
     """Fill an image, overwrite its size at random, and return the rate of the period after that."""
+    ceph.balance_replicas()
     ceph.run("rbd", "create", "--size", f"{n_bytes // MiB}M", f"{ceph_clients.IMAGE_POOL}/{POOLS[POLICY]}")
     ceph.run(*ceph_clients.build_fio_command(POLICY, "write", 4 * MiB, 8))
     options = (f"--runtime={AGED_SECONDS}", "--time_based", "--norandommap", "--randrepeat=0")
@@ -108,7 +109,11 @@ def _age_ceph(ceph: CephCluster, n_bytes: int) -> float:
         POLICY, "randwrite", AGED_WORKLOAD.size, AGED_WORKLOAD.n_in_flight, *options
     )
     while True:
-        output = ceph.run(*command)
+        try:
+            output = ceph.run(*command)
+        except subprocess.TimeoutExpired as error:
+            error.add_note(ceph.run("ceph", "health", "detail") + ceph.run("ceph", "osd", "df"))
+            raise
         result = json.loads(output[output.index("{") :])["jobs"][0]["write"]
         remote_rates.report("Ceph", AGED_WORKLOAD, result["iops"])
         if n_bytes <= 0:
@@ -138,7 +143,7 @@ async def _age_blockstore(cluster: LocalCluster, n_bytes: int) -> float:
 
 def _measure_aged(fill: float) -> tuple[list[float], list[float]]:
     n_bytes = int(fill * N_OSDS * DISK_BYTES / 3) // (4 * MiB) * 4 * MiB
-    with _running_ceph() as (ceph, hosts), hosts.entered(CLIENT_HOST):
+    with _running_ceph(devices_per_osd=2) as (ceph, hosts), hosts.entered(CLIENT_HOST):
         theirs = _age_ceph(ceph, n_bytes)
     with _running_blockstore() as (cluster, hosts), hosts.entered(CLIENT_HOST):
         return [theirs], [run(partial(_age_blockstore, cluster, n_bytes))]
@@ -183,7 +188,8 @@ def main() -> None:
     else:
         title, workloads, measure_round = "on aged disks", [AGED_WORKLOAD], partial(_measure_aged, args.fill)
         method = f"""One device fills {args.fill:.0%} of the disks. After random writes have added up to its
-            size, they are measured for {AGED_SECONDS} s without a pause."""
+            size, they are measured for {AGED_SECONDS} s without a pause. Each OSD keeps its RocksDB on a
+            further device, because these disks are small, and has equally many placement groups."""
     with interrupt_on_termination():
         rounds = [measure_round() for _ in range(args.rounds)]
     method += f""" Both sides encrypt, and have six loop devices of {DISK_BYTES // GiB} GiB: raw for Ceph, and
