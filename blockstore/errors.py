@@ -484,7 +484,7 @@ class NoSpace(BlockStoreError, OSError):
     exit_code = 74  # EX_IOERR
     next_step = (
         "Delete data or add disks. Deleting works even when the store is full. "
-        "If it fails too, remove other files from the disk."
+        "If deleting fails, remove files of other programs from the disk, but never the store's own."
     )
 
     def _format_message(self) -> str:
