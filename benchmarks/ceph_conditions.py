@@ -31,6 +31,8 @@ from chaos import network
 from chaos.cluster import ChaosCluster
 
 CONDITIONS = ("link", "aged")
+DEFAULT_ROUNDS = {"link": 3, "aged": 1}
+"""A round on aged disks takes up to an hour."""
 POLICY = "replicated(3)"
 DISK_BYTES = 2 * GiB
 CLIENT_HOST = N_OSDS + 1
@@ -42,7 +44,8 @@ LINK_WORKLOADS = [
     for n_in_flight in (16, 1)
 ]
 AGED_WORKLOAD = BenchScenario("device write", POLICY, 4 * KiB, 16, "tls")
-AGED_SECONDS = 30
+AGED_SECONDS, N_AGED_PERIODS = 30, 6
+"""Single periods can differ by a factor of four."""
 
 
 @contextmanager
@@ -100,7 +103,7 @@ def _measure_link() -> tuple[list[float], list[float]]:
 
 
 def _age_ceph(ceph: CephCluster, n_bytes: int) -> float:
-    """Fill an image, overwrite its size at random, and return the rate of the period after that."""
+    """Fill an image, overwrite its size at random, and return the mean rate of the periods after that."""
     ceph.balance_replicas()
     ceph.run("rbd", "create", "--size", f"{n_bytes // MiB}M", f"{ceph_clients.IMAGE_POOL}/{POOLS[POLICY]}")
     ceph.run(*ceph_clients.build_fio_command(POLICY, "write", 4 * MiB, 8))
@@ -108,7 +111,8 @@ def _age_ceph(ceph: CephCluster, n_bytes: int) -> float:
     command = ceph_clients.build_fio_command(
         POLICY, "randwrite", AGED_WORKLOAD.size, AGED_WORKLOAD.n_in_flight, *options
     )
-    while True:
+    rates: list[float] = []
+    while len(rates) < N_AGED_PERIODS:
         try:
             output = ceph.run(*command)
         except subprocess.TimeoutExpired as error:
@@ -117,8 +121,9 @@ def _age_ceph(ceph: CephCluster, n_bytes: int) -> float:
         result = json.loads(output[output.index("{") :])["jobs"][0]["write"]
         remote_rates.report("Ceph", AGED_WORKLOAD, result["iops"])
         if n_bytes <= 0:
-            return float(result["iops"])
+            rates.append(result["iops"])
         n_bytes -= result["io_bytes"]
+    return statistics.mean(rates)
 
 
 async def _age_blockstore(cluster: LocalCluster, n_bytes: int) -> float:
@@ -133,12 +138,14 @@ async def _age_blockstore(cluster: LocalCluster, n_bytes: int) -> float:
             written_bytes += size
             return 1
 
-        while True:
+        rates: list[float] = []
+        while len(rates) < N_AGED_PERIODS:
             is_aged = written_bytes >= n_bytes
             rate = await measure_rate(write, AGED_WORKLOAD.n_in_flight, AGED_SECONDS)
             remote_rates.report("blockstore", AGED_WORKLOAD, rate)
             if is_aged:
-                return rate
+                rates.append(rate)
+        return statistics.mean(rates)
 
 
 def _measure_aged(fill: float) -> tuple[list[float], list[float]]:
@@ -173,10 +180,11 @@ measure_link, measure_aged = (partial(measure, condition) for condition in CONDI
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.ceph_conditions", description=__doc__)
     parser.add_argument("condition", choices=CONDITIONS)
-    parser.add_argument("--rounds", type=int, default=2, help="default: %(default)s")
+    parser.add_argument("--rounds", type=int, help=f"default: {DEFAULT_ROUNDS}")
     parser.add_argument("--fill", type=float, default=0.7, help="of the aged disks (default: %(default)s)")
     args = parser.parse_args()
-    if args.rounds < 1 or not 0.001 <= args.fill < 1:
+    n_rounds = DEFAULT_ROUNDS[args.condition] if args.rounds is None else args.rounds
+    if n_rounds < 1 or not 0.001 <= args.fill < 1:
         parser.error("--rounds must be at least 1, and --fill from 0.001 to below 1")
     if not network.is_inside():
         if reason := network.why_unsupported():
@@ -184,16 +192,20 @@ def main() -> None:
         network.enter(sys.argv[1:], "benchmarks.ceph_conditions")
     if args.condition == "link":
         title, workloads, measure_round = "behind 1 Gbit/s", LINK_WORKLOADS, _measure_link
-        method = f"Only the client's link is limited. Each workload runs for {LINK_SECONDS} s."
+        method = f"""Only the client's link is limited. Under `ec(4,2)`, blockstore's client also sends the
+            parity, so it stores at most two thirds of the link's rate. Each workload runs for
+            {LINK_SECONDS} s."""
     else:
         title, workloads, measure_round = "on aged disks", [AGED_WORKLOAD], partial(_measure_aged, args.fill)
         method = f"""One device fills {args.fill:.0%} of the disks. After random writes have added up to its
-            size, they are measured for {AGED_SECONDS} s without a pause. Each OSD keeps its RocksDB on a
-            further device, because these disks are small, and has equally many placement groups."""
+            size, they continue for {N_AGED_PERIODS * AGED_SECONDS} s, which are measured. Each OSD keeps its
+            RocksDB on a further device, because these disks are small, and has equally many placement
+            groups."""
     with interrupt_on_termination():
-        rounds = [measure_round() for _ in range(args.rounds)]
+        rounds = [measure_round() for _ in range(n_rounds)]
+    origin = "from one round" if n_rounds == 1 else f"medians of {n_rounds} alternating rounds"
     method += f""" Both sides encrypt, and have six loop devices of {DISK_BYTES // GiB} GiB: raw for Ceph, and
-        with ext4 for blockstore. The rates are medians of {args.rounds} alternating rounds on new clusters.
+        with ext4 for blockstore. The rates are {origin} on new clusters.
         Command: `python -m benchmarks.ceph --condition {args.condition}`."""
     print(section(f"Comparison with Ceph, {title}", method, _format_table(workloads, rounds)))
 
