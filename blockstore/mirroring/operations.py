@@ -258,6 +258,7 @@ async def promote(
             await pair_driver.force_promote(session, timeout, detach=is_unpaired)
         return
     if record is None:
+        pair.check_not_migrating(session.name, role)
         error = PreconditionFailed(f"Cannot promote {session.name!r} without force, because it has no peer.")
         command = "cancel-demotion" if pair.may_resume(role) else "detach"
         error.next_step = (

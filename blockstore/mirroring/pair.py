@@ -14,7 +14,7 @@ from typing import Final
 
 from blockstore.codec.messages import MirrorView, RoleState, SnapshotRecord
 from blockstore.codec.wire.role_messages import DEMOTED, FROZEN, MIRROR, NO_ROLE, NOTHING_PUBLISHED, PRIMARY
-from blockstore.errors import AlreadyExists, PreconditionFailed, kind_words
+from blockstore.errors import AlreadyExists, PreconditionFailed, kind_words, read_only_volume
 from blockstore.mirroring.snapshots import is_named
 
 _DIVERGED_NAME: Final = re.compile(r"diverged-[0-9]+(\+[0-9a-f]+)?|unverified-[0-9a-f]+")
@@ -126,6 +126,7 @@ def check_demotable(name: str, local: RoleState) -> None:
     """Refuse unless the volume is a primary or already demoted."""
     _check_paired(name, local)
     if local.role == MIRROR:
+        check_not_migrating(name, local)
         raise _refuse(f"{name!r} is a mirror here.", "Demote it at the site where it is the primary.")
 
 
@@ -152,6 +153,7 @@ def check_cancelable(name: str, local: RoleState, *, is_peer_promoted: bool) -> 
     """Refuse to cancel a demotion that the peer may have relied on."""
     _check_not_forcing(name, local)
     if is_peer_promoted or not may_resume(local):
+        check_not_migrating(name, local)
         reason = "it is a mirror here" if local.role == MIRROR else "the other site has begun to take over"
         raise _refuse(
             f"Cannot cancel a demotion of {name!r}, because {reason}.",
@@ -177,6 +179,13 @@ def check_forcible(name: str, local: RoleState) -> None:
             f"Cannot make {name!r} writable, because its first copy is not complete.",
             "Let the copy finish, or delete the volume and restore it from a backup.",
         )
+
+
+def check_not_migrating(name: str, local: RoleState) -> None:
+    """Refuse a read-only volume of a migration, for which advice about mirrors would be wrong."""
+    if local.is_migration:
+        error = read_only_volume(local.role, is_migration=True)
+        raise _refuse(f"Cannot change the role of {name!r}. {error}", error.next_step)
 
 
 def check_source(name: str, peer: RoleState) -> None:

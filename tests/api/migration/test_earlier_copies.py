@@ -141,3 +141,17 @@ def test_incomplete_first_copy_gives_advice_about_migration(source, target, monk
     with pytest.raises(blockstore.errors.FirstCopyIncomplete) as refusal:
         target.bucket("data").get("key", timeout=1)
     assert "blockstore migrate" in refusal.value.next_step
+
+
+def test_refused_change_of_role_gives_advice_about_migration(source, target, bucket):
+    def check_refused(*calls):
+        for call in calls:
+            with pytest.raises(blockstore.PreconditionFailed) as refusal:
+                call("data")
+            assert "migrate --finish" in refusal.value.next_step
+            assert "mirror" not in f"{refusal.value} {refusal.value.next_step}"
+
+    source.migrate(target)
+    check_refused(target.promote, target.demote, target.cancel_demotion)
+    source.migrate(target, finish=True)
+    check_refused(source.promote, source.cancel_demotion)
