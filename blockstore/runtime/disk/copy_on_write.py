@@ -1,9 +1,9 @@
 """A copy-on-write `DiskIo` that keeps all changes in memory and never modifies its directory.
 
 It works on read-only media. An unmodified node runs on it, including recovery, journals and checkpoints, and
-the changes are discarded on close. A file is read from the directory until its first write. It is then mapped
-with `MAP_PRIVATE` (mmap(2)), so the kernel copies the written pages. A shared directory lock keeps writers
-from changing the files meanwhile.
+the changes are discarded on close. A page is read from the directory until its first write copies it into
+memory. Files are not mapped, because a bad sector or a hole on a full tmpfs would then raise SIGBUS. A shared
+directory lock keeps writers from changing the files meanwhile.
 """
 
 from __future__ import annotations
@@ -12,8 +12,9 @@ import mmap
 import os
 import threading
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
+from itertools import groupby
 from pathlib import Path
 from typing import TypeVar
 
@@ -29,6 +30,7 @@ from blockstore.runtime.interfaces import DiskFile, FileWrite, Range
 T = TypeVar("T")
 Bytes = mmap.mmap | bytearray
 
+PAGE_BYTES = 4096
 FREE_BYTES = 1 << 40
 """The free space reported to the node. It writes little, and a full disk must not prevent reading."""
 
@@ -59,13 +61,29 @@ async def open_copy_on_write_disk(
             lock.release()
 
 
-class _Content:
-    """The in-memory content of one file. `changed` is None while the file is unmodified."""
+def _map_zeros(n_bytes: int) -> Bytes:
+    """Return a buffer that takes memory only where it is written."""
+    flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | MAP_NORESERVE
+    return mmap.mmap(-1, n_bytes, flags=flags) if n_bytes else bytearray()
 
-    __slots__ = ("changed",)
+
+def _page_offsets(start: int, end: int) -> range:
+    return range(start - start % PAGE_BYTES, end, PAGE_BYTES)
+
+
+class _Content:
+    """The in-memory content of one file.
+
+    `changed` is None while the file is unmodified. `copied_pages` has the offsets of its valid pages, or is
+    None if all are valid.
+    """
+
+    __slots__ = ("changed", "copied_pages", "write_lock")
 
     def __init__(self, changed: Bytes | None = None) -> None:
         self.changed = changed
+        self.copied_pages = set[int]() if changed is None else None
+        self.write_lock = threading.Lock()
 
 
 class CopyOnWriteDisk:
@@ -146,18 +164,17 @@ class CopyOnWriteDisk:
             self._contents[name] = _Content()
         content = self._contents.get(name)
         if content is not None:
-            fd = None if content.changed is not None else self._open_to_read(name)
+            fd = None if content.copied_pages is None else self._open_to_read(name)
             return CopyOnWriteFile(self.real, name, content, fd)
         if size is None:
             raise NotFound(f"file {name} on {self.path}")
         if size > FREE_BYTES:
             raise NoSpace(self.path)
-        flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | MAP_NORESERVE
-        content = self._contents[name] = _Content(mmap.mmap(-1, size, flags=flags))
+        content = self._contents[name] = _Content(_map_zeros(size))
         return CopyOnWriteFile(self.real, name, content, None)
 
     def discard_changes(self) -> None:
-        """Discard all changes and close the mappings, each of which holds a descriptor."""
+        """Discard all changes and free their memory."""
         for content in self._contents.values():
             if content is not None and isinstance(content.changed, mmap.mmap):
                 with suppress(BufferError):  # a view of the mapping is still in use
@@ -189,9 +206,13 @@ class CopyOnWriteDisk:
     def read_file(self, name: str) -> bytes | None:
         """Return the file's in-memory or real content, or None if it does not exist."""
         content = self._contents.get(name, _Content())
-        if content is None or content.changed is not None:
-            return None if content is None else bytes(content.changed or b"")
-        return self.real.read_file(name)
+        if content is None:
+            return None
+        if content.changed is None:
+            return self.real.read_file(name)
+        with closing(self.open(name)) as file:
+            file.read(0, whole := memoryview(bytearray(len(content.changed))))
+        return bytes(whole)
 
     def replace_file(self, name: str, content: bytes) -> None:
         """Replace the file's content in memory only."""
@@ -253,42 +274,59 @@ class CopyOnWriteFile:
         """Apply the writes to a private in-memory copy of the file."""
         if self._is_closed:
             raise DiskFailed(self._location, "closed")
-        content = self._content.changed
+        with self._content.write_lock:
+            for write in writes:
+                self._write_at(write.offset, b"".join(write.buffers))
+
+    def _write_at(self, offset: int, data: bytes) -> None:
+        copied, content, end = self._content.copied_pages, self._content.changed, offset + len(data)
         if content is None:
-            assert self._fd is not None, "it is as it is in the directory"
-            flags, access = mmap.MAP_PRIVATE | MAP_NORESERVE, mmap.PROT_READ | mmap.PROT_WRITE
-            content = self._content.changed = mmap.mmap(self._fd, 0, flags=flags, prot=access)
-        for write in writes:
-            position = write.offset
-            for buffer in write.buffers:
-                end = position + len(buffer)
-                if end > len(content):
-                    raise DiskFailed(self._location, "write beyond the end of the file")
-                content[position:end] = buffer
-                position = end
+            assert self._fd is not None, "an unchanged file has its original"
+            content = self._content.changed = _map_zeros(os.fstat(self._fd).st_size)
+        if end > len(content):
+            raise DiskFailed(self._location, "write beyond the end of the file")
+        pages = _page_offsets(offset, end)
+        for page in pages:
+            if copied is not None and page not in copied and not offset <= page <= end - PAGE_BYTES:
+                self._read_original(page, memoryview(content)[page : page + PAGE_BYTES])
+        content[offset:end] = data
+        if copied is not None:
+            copied.update(pages)
 
     def read_now(self, offset: int, into: memoryview) -> bool:
-        """Fill `into` from memory or the page cache, and return False if that fails."""
-        content = self._content.changed
-        if content is not None:
-            if offset + len(into) > len(content):
-                return False
-            self.read(offset, into)
-            return True
-        if self._fd is None:
-            return False
+        """Fill `into` from a modified file or the page cache, and return False if that fails."""
         try:
-            return read_cached(self._fd, into, offset) == len(into)
-        except OSError:  # not cached, or non-blocking reads are unsupported
+            if self._content.changed is None:
+                return self._fd is not None and read_cached(self._fd, into, offset) == len(into)
+            self.read(offset, into)
+        except (BlockStoreError, OSError):  # unreadable, not cached, or non-blocking reads are unsupported
             return False
+        return True
 
     def read(self, offset: int, into: memoryview) -> None:
         """Fill `into` from `offset`, raising `Corrupt` if the file is too short."""
-        content, fd, n_read = self._content.changed, self._fd, 0
-        if content is not None:
-            n_read = max(0, min(len(into), len(content) - offset))
-            into[:n_read] = memoryview(content)[offset : offset + n_read]
-        elif fd is not None:
+        # `allocate` replaces these two in the opposite order, possibly in another thread.
+        copied, content = self._content.copied_pages, self._content.changed
+        if content is None:
+            self._read_original(offset, into)
+            return
+        if (end := offset + len(into)) > len(content):
+            raise Corrupt(self._location, f"the file ends before byte {end}")
+        start = offset
+        for is_copied, pages in groupby(
+            _page_offsets(offset, end), lambda page: copied is None or page in copied
+        ):
+            stop = min(end, max(pages) + PAGE_BYTES)
+            part = into[start - offset : stop - offset]
+            if is_copied:
+                part[:] = memoryview(content)[start:stop]
+            else:
+                self._read_original(start, part)
+            start = stop
+
+    def _read_original(self, offset: int, into: memoryview) -> None:
+        fd, n_read = self._fd, 0
+        if fd is not None:
             try:
                 while n_read < len(into) and (n := os.preadv(fd, (into[n_read:],), offset + n_read)):
                     n_read += n
@@ -331,6 +369,7 @@ class CopyOnWriteFile:
             longer = bytearray(n_bytes)
             self.read(0, memoryview(longer)[:length])
             self._content.changed = longer
+            self._content.copied_pages = None
 
     def trim(self, ranges: Sequence[Range]) -> None:
         """Do nothing, because the memory is freed when the disk is closed."""
