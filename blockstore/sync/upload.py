@@ -20,7 +20,7 @@ from blockstore.devices.sparse_file import read_stream
 from blockstore.errors import FileChanged
 from blockstore.ids import MiB
 from blockstore.models.tree import XATTR_BYTES_MAX, clamp_time
-from blockstore.models.tree_acls import plan_xattr_copy
+from blockstore.models.tree_acls import ACL_NAMES, plan_xattr_copy
 from blockstore.models.tree_rules import DEPTH_MAX, check_xattrs
 from blockstore.portability import ENOATTR, get_xattr, list_xattrs
 from blockstore.sync.download import (
@@ -283,9 +283,10 @@ class _TreeUpload:
         if current != xattrs and stored.st_nlink > 1:  # Another name may have been updated since the listing.
             current = self._tree.getxattrs(path, follow_symlinks=False)
         if current != xattrs and _can_store(xattrs, entry.path, self._on_skipped):
-            removed = dict.fromkeys(current.keys() - xattrs.keys())
-            changes = plan_xattr_copy(status.st_mode, xattrs, current)
-            self._tree.setxattrs(path, {**changes, **removed}, follow_symlinks=False)
+            removed = {name: None for name in current.keys() - xattrs.keys() if _is_removed(entry.path, name)}
+            if removed or xattrs.items() - current.items():
+                changes = plan_xattr_copy(status.st_mode, xattrs, current)
+                self._tree.setxattrs(path, {**changes, **removed}, follow_symlinks=False)
         if (stored.st_mode, stored.st_uid, stored.st_gid) != (status.st_mode, status.st_uid, status.st_gid):
             self._tree.set_attributes(
                 path, mode=None if entry.is_symlink() else status.st_mode, uid=status.st_uid,
@@ -499,6 +500,18 @@ def _xattrs(
             if not is_absent(f"its extended attribute {name!r}", error, [ENOATTR]) and name in stored:
                 xattrs[name] = stored[name]
     return xattrs
+
+
+def _is_removed(path: str, name: str) -> bool:
+    """Return True if a local file lacks an unlisted attribute that its file system could hold.
+
+    ACLs are part of the permissions, which a copy always takes from its source.
+    """
+    try:
+        get_xattr(path, name)
+    except OSError as error:
+        return error.errno == ENOATTR or name in ACL_NAMES
+    return False
 
 
 def _entries(folder: str) -> list[os.DirEntry[str]]:
