@@ -111,5 +111,4 @@ nav:
       - reference/health.md
       - reference/metrics.md
       - reference/benchmarks.md
-      - reference/ceph-on-xeon.md
       - reference/glossary.md
