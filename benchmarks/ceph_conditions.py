@@ -32,7 +32,7 @@ from chaos.cluster import ChaosCluster
 
 CONDITIONS = ("link", "aged")
 DEFAULT_ROUNDS = {"link": 3, "aged": 1}
-"""A round on aged disks takes up to an hour."""
+"""A round on aged disks can take over an hour."""
 POLICY = "replicated(3)"
 DISK_BYTES = 2 * GiB
 CLIENT_HOST = N_OSDS + 1
