@@ -13,6 +13,8 @@ QUICKLY := --quiet --disable-pip-version-check --no-compile
 .DEFAULT_GOAL := help
 # The targets start hundreds of processes. Without cached bytecode, compiling takes half of their startup time.
 unexport PYTHONDONTWRITEBYTECODE
+# The searches also use the S3 servers that the gate installs.
+mutants test-long: export PATH := $(PATH):$(CURDIR)/.venv-seaweedfs/only:$(CURDIR)/.venv-minio-server/only
 .PHONY: help demo test test-integration test-extended test-all test-system test-long coverage lint types unit lowest newest-python test-newest-python newcomer machines install-programs programs pythons bench cost flow chaos endurance endurance-short mutants soak benchmarks docs reference wheel deb image containers smb mpi nfs kubernetes clean
 
 help:

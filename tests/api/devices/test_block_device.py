@@ -379,6 +379,24 @@ def create_faulty_session(store: aio.Store) -> FaultyVolumeSession:
     return session
 
 
+async def test_delayed_write_is_rejected_after_the_next_write(tmp_path, monkeypatch):
+    async with aio.open(tmp_path / "store") as store:
+        created = await store.create_block_device("vm", BLOCK_BYTES)
+        session = create_faulty_session(store)
+        writer = await take_over(session, trio.Event, LIMIT_SECONDS)
+        device = BlockDevice(session, created.view, created.size, writer)
+        session.arm(0, 0)
+        monkeypatch.setattr(session.rng, "random", lambda: 0.15)
+        with pytest.raises(Unavailable, match="late"):
+            await device.write(0, b"1" * BLOCK_BYTES)
+        session.armed = False
+        await device.write(0, b"2" * BLOCK_BYTES)
+        [delayed] = session.late
+        await session.deliver(delayed)
+        writer.map.clear()  # The cached location would hide an overwrite.
+        assert await device.read(0, BLOCK_BYTES) == b"2" * BLOCK_BYTES
+
+
 @pytest.mark.parametrize("seed", range(4))
 async def test_failed_write_never_overwrites_later_write(seed: int, tmp_path: Path) -> None:
     """Each block holds its last successful write or one of the failed writes after it."""
@@ -420,6 +438,8 @@ async def test_failed_write_never_overwrites_later_write(seed: int, tmp_path: Pa
         for index, values in enumerate(possible):
             actual = image[index * BLOCK_BYTES : (index + 1) * BLOCK_BYTES]
             assert actual in [bytes([value]) * BLOCK_BYTES for value in values], index
+        writer.map.clear()
+        assert await device.read(0, n_blocks * BLOCK_BYTES) == image
 
 
 async def test_delayed_writes_of_previous_writer_are_fenced(tmp_path: Path) -> None:

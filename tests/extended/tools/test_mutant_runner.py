@@ -78,6 +78,14 @@ def test_a_check_that_always_fails_kills_nothing(project: Path, capsys: pytest.C
     assert "does not pass on the source as it is" in capsys.readouterr().out
 
 
+def test_skipped_check_is_reported_with_its_reason(project, capsys):
+    _add_mutant(project, "untested", "3 * x")
+    check = "import pytest\n\ndef test_two():\n    pytest.skip('needs a server')\n"
+    (project / "tests" / "unit" / "test_thing.py").write_text(check)
+    assert main([], project, project / "patches") == 1
+    assert "needs a server" in capsys.readouterr().out
+
+
 def test_mutant_with_a_syntax_error_is_not_killed(project: Path, capsys: pytest.CaptureFixture[str]) -> None:
     _add_mutant(project, "no_python", "2 *")
     assert main([], project, project / "patches") == 1

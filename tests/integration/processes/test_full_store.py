@@ -13,12 +13,13 @@ from pathlib import Path
 import pytest
 
 import blockstore
+from blockstore import aio
 from blockstore.errors import NoSpace, NotFound
 from blockstore.ids import MiB
 from blockstore.runtime.disk.real_disk import RealDisk
 from blockstore.volume.chunks.table import ChunkTable
 from blockstore.volume.maintenance import repair, tasks
-from tests.support.waiting import wait_until
+from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 VALUE = os.urandom(1 * MiB // 10)
 CONCURRENCY = 8
@@ -136,6 +137,22 @@ def put_soon(path: Path, name: str, value: bytes) -> None:
         return True
 
     wait_until(try_put, "free space")
+
+
+async def test_close_frees_the_space_of_an_unfinished_put(tmp_path, monkeypatch):
+    monkeypatch.setattr("blockstore.daemon.node.SHORTEN_SECONDS_MAX", LIMIT_SECONDS)
+
+    async def read_and_fail():
+        for _ in range(1500):
+            yield VALUE
+        assert used_bytes(tmp_path) > 100 * MiB
+        raise EOFError
+
+    async with aio.open(tmp_path / "store") as store:
+        bucket = await store.create_bucket("b")
+        with pytest.raises(EOFError):
+            await bucket.put("unfinished", read_and_fail())
+    assert used_bytes(tmp_path) < 50 * MiB
 
 
 def test_put_that_fails_with_no_space_leaks_no_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,7 +1,9 @@
 """Three small and two large disks hold three copies of as much data as fits the small ones once."""
 
+import pytest
 import trio
 
+from blockstore.control.service import ControlPlane
 from blockstore.ids import KiB, MiB
 from blockstore.volume.chunks import allocator
 from blockstore.volume.maintenance.repair import RepairDriver
@@ -29,7 +31,8 @@ def test_every_new_chunk_gets_all_copies():
     run("replicated(3)", 5, script, SETTINGS | {"BALANCE_SECONDS": 600.0})
 
 
-def test_rebalancing_makes_space_for_repairs(monkeypatch):
+@pytest.mark.parametrize("is_reported", [False, True], ids=["targets refuse", "disks are full"])
+def test_rebalancing_makes_space_for_repairs(monkeypatch, is_reported):
     monkeypatch.setattr(allocator, "find_strides", lambda free_bytes: {})
 
     async def script(case):
@@ -42,6 +45,8 @@ def test_rebalancing_makes_space_for_repairs(monkeypatch):
             assert "blocked" in fact.doing
             assert "being rebuilt" not in status.sentence
         assert count_incomplete(case)
+        if not is_reported:
+            monkeypatch.setattr(ControlPlane, "full_disks", lambda _: frozenset())
         for _ in range(90):
             await trio.sleep(1)
             if not count_incomplete(case):

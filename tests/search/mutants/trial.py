@@ -1,6 +1,6 @@
 """Running a mutant's killing tests against a mutated copy of the source.
 
-A check kills a mutant only if it runs and fails. One that cannot start or does not finish gives no verdict.
+A check kills a mutant only if it runs and fails. One that is skipped, cannot start or hangs gives no verdict.
 Each check must first pass on the unmodified copy, because a check that always fails would kill everything.
 """
 
@@ -106,6 +106,7 @@ def _command(killers: Sequence[Killer], seed: int) -> list[str]:
     """Build the command. With the fixed seed, Hypothesis is derandomised as it is in CI."""
     if killers[0].is_pytest:
         options = ["-x", "-q", "--no-header", "--assert=plain", "--tb=native", "-p", "no:cacheprovider"]
+        options.append("-rfEs")
         options += ["-m", "not extended_variant"]  # a kill counts only if the gate would see it
         options += [word for plugin in PLUGINS for word in ("-p", plugin)]
         if killers[0].tier:
@@ -162,7 +163,7 @@ def try_mutant(mutant: Mutant, copy: SourceCopy, *, whole_suite: bool, seed: int
             seconds += spent
             if outcome == "failed":
                 return MutantTrial(mutant, killer, seconds)
-            if outcome == "no verdict":
+            if outcome == "no verdict" or "\nSKIPPED " in output:
                 problem += f"{killer.text}: {output}\n"
         return MutantTrial(mutant, None, seconds, problem)
     finally:
