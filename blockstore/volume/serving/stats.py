@@ -85,12 +85,13 @@ def amplification_stats(
 
     `write_amplification` is the bytes written to disk, including replicas and parity, per byte put under this
     owner. Values that await packing will be written once more. `space_amplification` is the bytes on disk per
-    live byte, excluding open chunks.
+    live byte.
     """
     copies = 1 + policy.journal_policy().m
     journal_bytes = owner.journal.written_bytes
     written = (journal_bytes + map_bytes) * copies
     written += (packed_bytes + owner.placed_bytes) * (policy.k + policy.m) // policy.k
+    disk_bytes = totals["disk_bytes"] + totals["open_disk_bytes"]
     put, live = owner.put_bytes, totals["live_bytes"]
     return {
         "put_bytes": put,
@@ -99,7 +100,7 @@ def amplification_stats(
         "map_written_bytes": map_bytes,
         "written_bytes": written,
         "write_amplification": round(written / put, 2) if put else 0.0,
-        "space_amplification": round(totals["disk_bytes"] / live, 2) if live else 0.0,
+        "space_amplification": round(disk_bytes / live, 2) if live else 0.0,
     }
 
 

@@ -75,7 +75,7 @@ async def _measure(cluster: LocalCluster, folder: Path, n_objects: int, seconds:
         put_bytes = n_objects * OBJECT_BYTES
         space = {
             "put_bytes": put_bytes,
-            "disk_bytes": stats["disk_bytes"],
+            "disk_bytes": _chunk_bytes(stats),
             "allocated_bytes": _allocated_bytes(cluster) - allocated,
             "written_bytes": stats["written_bytes"],
             "system_written_bytes": _disk_written_bytes(folder) - written,
@@ -119,8 +119,13 @@ async def _measure(cluster: LocalCluster, folder: Path, n_objects: int, seconds:
         "objects_per_second": {workload: round(rate, 1) for workload, rate in reads.items()},
         "overwritten_bytes": n_part * OBJECT_BYTES,
         "overwrites": OVERWRITES,
-        "overwritten_disk_bytes": overwritten["disk_bytes"],
+        "overwritten_disk_bytes": _chunk_bytes(overwritten),
     }
+
+
+def _chunk_bytes(stats: dict[str, Any]) -> int:
+    """Return the size of a bucket's sealed and open chunks, including replicas and parity."""
+    return int(stats["disk_bytes"]) + int(stats["open_disk_bytes"])
 
 
 async def _fill(bucket: aio.Bucket, n_objects: int, content: bytes) -> None:
@@ -147,7 +152,7 @@ async def _settle(bucket: aio.Bucket) -> dict[str, Any]:
     while n_unchanged < SETTLED_POLLS and time.monotonic() < deadline:
         await trio.sleep(POLL_SECONDS)
         stats = await bucket.facts()
-        current = int(stats["packed_bytes"]), int(stats["disk_bytes"])
+        current = int(stats["packed_bytes"]), _chunk_bytes(stats)
         if current == previous:
             n_unchanged += 1
         else:

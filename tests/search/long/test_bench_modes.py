@@ -14,6 +14,7 @@ from tests.extended.processes.test_bench import run_bench
 def test_space_benchmark_reports_plausible_figures(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     stats, _ = run_bench(capfd, "--space", 1_000, "--seconds", 0.1, "--dir", tmp_path)
     assert 1.5 < stats["disk_bytes"] / stats["put_bytes"] < 3.5, "overhead of parity and uncompacted data"
+    assert stats["overwritten_disk_bytes"] >= 1.5 * stats["overwritten_bytes"]
     assert 2.9 < stats["written_bytes"] / stats["put_bytes"] < 5.5
     assert stats["system_written_bytes"] == 0 or stats["system_written_bytes"] > 2.5 * stats["put_bytes"]
     assert min(stats["objects_per_second"].values()) > 0

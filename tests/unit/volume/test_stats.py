@@ -24,14 +24,14 @@ def test_written_bytes_include_replicas_and_parity(policy: str, written: int) ->
     """1,000 bytes were put, 600 of them by clients; the journal has 500 bytes, the map 250, and 400 were
     packed."""
     owner = SimpleNamespace(journal=SimpleNamespace(written_bytes=500), placed_bytes=600, put_bytes=1_000)
-    totals = {"disk_bytes": 900, "live_bytes": 300}
+    totals = {"disk_bytes": 600, "open_disk_bytes": 300, "live_bytes": 300}
     stats = amplification_stats(Policy.parse(policy), cast("OwnerCore", owner), totals, 250, 400)
     assert stats["written_bytes"] == written
     assert stats["write_amplification"] == round(written / 1_000, 2)
     assert stats["space_amplification"] == 3.0
     owner.put_bytes = 0
     nothing = amplification_stats(
-        Policy.parse(policy), cast("OwnerCore", owner), {"disk_bytes": 5, "live_bytes": 0}, 0, 0
+        Policy.parse(policy), cast("OwnerCore", owner), totals | {"live_bytes": 0}, 0, 0
     )
     assert (nothing["write_amplification"], nothing["space_amplification"]) == (0.0, 0.0)
 
