@@ -450,13 +450,18 @@ class Views:
         `alternative` tells the operator what to do instead of upgrading.
         """
         if self.common_level() < level:
-            old = ", ".join(str(node.node) for node in self.nodes() if node.level < level)
             advice = (
                 f"Upgrade all nodes first, or {alternative}" if alternative else "Upgrade all nodes first"
             )
             raise InvalidRequest(
-                f"Node {old} runs an older release that does not support {feature}. {advice}."
+                f"{self.describe_older_nodes(level)} that does not support {feature}. {advice}."
             )
+
+    def describe_older_nodes(self, level: int) -> str:
+        """Return a clause that names the nodes below a feature level."""
+        old = [str(node.node) for node in self.nodes() if node.level < level]
+        subject = f"Node {old[0]} runs" if len(old) == 1 else f"Nodes {', '.join(old)} run"
+        return f"{subject} an older release"
 
     def disks(self) -> tuple[DiskRecord, ...]:
         return self._all("disk/", DiskRecord)

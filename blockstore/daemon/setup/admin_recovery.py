@@ -139,10 +139,8 @@ def _build_registration(
 ) -> Transaction:
     """Build the transaction that registers an admin credential and its certificate authority."""
     if views.common_level() < LEVEL_WITH_AUTHORITIES:
-        old = ", ".join(str(node.node) for node in views.nodes() if node.level < LEVEL_WITH_AUTHORITIES)
-        raise InvalidRequest(
-            f"Node {old} runs an older release that would reject the new credential. Upgrade all nodes first."
-        )
+        cause = views.describe_older_nodes(LEVEL_WITH_AUTHORITIES)
+        raise InvalidRequest(f"{cause} that would reject the new credential. Upgrade all nodes first.")
     creation = create_credential(views, name=name, role="admin", fingerprint=fingerprint, request=request)
     key = authority_key(credential.fingerprint_of_pem(authority))
     authority_put = key, encode_record(AuthorityRecord(authority))

@@ -60,7 +60,7 @@ def test_keys_work_while_an_older_node_leads(tmp_path: Path, commit: str) -> Non
         cluster.start()
         wait_until_settled(cluster)
         with blockstore.connect(cluster.location, credentials=cluster.credentials) as admin:
-            with pytest.raises(InvalidRequest, match=r"older release.*access keys"):
+            with pytest.raises(InvalidRequest, match="does not support access keys"):
                 admin.create_access_key("app", "write")
             leader = admin.status().leader
         new = next(node for node in cluster.nodes if node.node != leader)
@@ -77,7 +77,7 @@ def test_keys_work_while_an_older_node_leads(tmp_path: Path, commit: str) -> Non
                 lambda: admin.create_access_key("more", "read", buckets=["photos"]),
                 lambda: admin.create_credential("more", "edit", tmp_path / "more.pem"),
             ):
-                with pytest.raises(InvalidRequest, match=r"nodes? \d, \d"):
+                with pytest.raises(InvalidRequest, match=r"Nodes \d, \d run "):
                     refused()
             older_command(old[0], "revoke", "gone", "--yes")
             with pytest.raises(NotFound):
