@@ -34,14 +34,19 @@ def scrub(cluster: LocalCluster, store: blockstore.Store) -> None:
 def wait_for_full_redundancy(cluster: LocalCluster, store: blockstore.Store) -> None:
     """Wait until the status is healthy and every sealed chunk has all its fragments intact on the disks."""
     wait_for(
-        lambda: _fetch_status_problems(store) or _read_fragment_problems(cluster, store),
+        lambda: _fetch_status_problems(cluster, store) or _read_fragment_problems(cluster, store),
         lambda problems: not problems,
         poll_seconds=0.5,
     )
 
 
-def _fetch_status_problems(store: blockstore.Store) -> list[object]:
+def _fetch_status_problems(cluster: LocalCluster, store: blockstore.Store) -> list[object]:
+    """Return what the status reports, and follow its advice to delete files that were set aside."""
     status = store.status()
+    if any(fact.code == "files-unreadable" for fact in status.facts):
+        for node in cluster.nodes:
+            for path in disk_of(node).glob("fragments/*.unreadable"):
+                path.unlink()
     return [*(fact for fact in status.facts if fact.severity), *status.repairs]
 
 

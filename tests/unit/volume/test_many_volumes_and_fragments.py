@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from blockstore.volume.lsm.block_cache import BlockCache
 from blockstore.volume.maintenance import disk_inventory, tasks
 from tests.support.node_harness import running
 from tests.support.waiting import async_wait_until
@@ -57,3 +58,13 @@ async def test_paginated_inventory_reports_no_missing_fragments(
                 facts = await bucket.facts()
                 assert (facts["chunks_under_protected"], facts["fragments_to_repair"]) == (0, 0)
                 await trio.sleep(0.1)
+
+
+def test_indexes_that_share_a_cache_find_only_their_own_blocks():
+    shared = BlockCache()
+    first, second = BlockCache(share_with=shared), BlockCache(share_with=shared)
+    first_run, second_run = first.new_run(), second.new_run()
+    first.put(first_run, 0, b"first")
+    assert second.find(second_run, 0) is None
+    second.put(second_run, 0, b"second")
+    assert first.find(first_run, 0) == b"first"
