@@ -142,6 +142,8 @@ class RaftLeader:
         self.first_index = log.last_index + 1  # index of the no-op that starts this term
         self.progress: dict[NodeId, RaftProgress] = {}
         self._me, self._log, self._membership, self._emit = me, log, membership, emit
+        self._urgent_index = self.first_index  # the last entry that learners must apply without delay
+        self._announced = commit  # the commit index of the last announcement
         self._reads = ReadIndexQueue()
         self._early_reads: dict[tuple[NodeId, int], None] = {}  # deferred until this term's first commit
         self.track_new_members(now)
@@ -172,17 +174,24 @@ class RaftLeader:
             self._probe(node, progress)
         self._count_rounds(now)
 
-    def replicate(self) -> None:
-        """Send pending log entries to every follower."""
-        for node, progress in self.progress.items():
+    def replicate(self, *, is_urgent: bool = True) -> None:
+        """Send pending log entries. Learners get those that are not urgent when they next respond."""
+        if is_urgent:
+            self._urgent_index = self._log.last_index
+        for node, progress in self._recipients(is_urgent):
             self._send_entries(node, progress)
+
+    def _recipients(self, is_urgent: bool) -> list[tuple[NodeId, RaftProgress]]:
+        voters = self._membership.voters
+        return [(node, progress) for node, progress in self.progress.items() if is_urgent or node in voters]
 
     def announce_commit(self) -> None:
         """Send the commit index so that followers apply entries without waiting for a heartbeat.
 
         If the message is lost, the next heartbeat repeats the index.
         """
-        for node, progress in self.progress.items():
+        is_urgent, self._announced = self._announced < self._urgent_index, self.commit
+        for node, progress in self._recipients(is_urgent):
             if progress.mode is ReplicationMode.STREAM and progress.match >= self._log.base_index:
                 self._append(node, progress, 0, progress.match)
 

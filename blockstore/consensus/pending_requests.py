@@ -17,10 +17,10 @@ RaftOperation = bytes | tuple[frozenset[NodeId], frozenset[NodeId]] | int
 class RaftRequest:
     """A request to the Raft member and its eventual result."""
 
-    __slots__ = ("done", "error", "index", "operation", "term")
+    __slots__ = ("done", "error", "index", "is_urgent", "operation", "term")
 
-    def __init__(self, request: RaftOperation) -> None:
-        self.operation = request
+    def __init__(self, request: RaftOperation, *, is_urgent: bool = True) -> None:
+        self.operation, self.is_urgent = request, is_urgent
         self.index = self.term = 0
         self.error: BlockStoreError | None = None
         self.done = trio.Event()

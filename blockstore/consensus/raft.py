@@ -206,7 +206,7 @@ class Raft:
                 self._on_stand_now(sender, message, now)
         return self._ready(now)
 
-    def propose(self, commands: Sequence[bytes], now: float) -> Ready:
+    def propose(self, commands: Sequence[bytes], now: float, *, is_urgent: bool = True) -> Ready:
         """Append commands to the log, and return their entries in order in `Ready.persist`.
 
         Raises `NotLeader` or `Busy` without accepting any command.
@@ -216,7 +216,7 @@ class Raft:
             raise Busy("too many control plane changes are waiting to be committed")
         index = self.log.last_index
         self._add([LogEntry(index + n, self.term, COMMAND, command) for n, command in enumerate(commands, 1)])
-        leading.replicate()
+        leading.replicate(is_urgent=is_urgent)
         return self._ready(now)
 
     def change_members(self, voters: frozenset[NodeId], learners: frozenset[NodeId], now: float) -> Ready:

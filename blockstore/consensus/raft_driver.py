@@ -275,18 +275,18 @@ class RaftNode:
             self._inbox.append((sender, body))
             self._wake.set()
 
-    async def propose(self, command: bytes, deadline: float) -> int:
+    async def propose(self, command: bytes, deadline: float, *, is_urgent: bool = True) -> int:
         """Replicate `command`, and return its index once it is committed and applied on this node.
 
         After `NotLeader` or `Busy`, nothing was done. After `QuorumLost` or `DeadlineExceeded`, the command
-        may still be applied.
+        may still be applied. Unless `is_urgent`, learners may apply it up to two heartbeats later.
         """
         if len(command) > RAFT_COMMAND_BYTES_MAX:
             raise InvalidRequest(
                 f"The control plane command has {len(command)} bytes, but the limit is "
                 f"{RAFT_COMMAND_BYTES_MAX}."
             )
-        return await self._submit_as_leader(RaftRequest(command), deadline)
+        return await self._submit_as_leader(RaftRequest(command, is_urgent=is_urgent), deadline)
 
     async def change_members(
         self, voters: frozenset[NodeId], learners: frozenset[NodeId], deadline: float
@@ -526,7 +526,10 @@ class RaftNode:
         now = self._clock.now()
         commands = {waiter: waiter.operation for waiter in requests if isinstance(waiter.operation, bytes)}
         if commands:
-            self._submit_entries(list(commands), lambda: core.propose(list(commands.values()), now))
+            is_urgent = any(waiter.is_urgent for waiter in commands)
+            self._submit_entries(
+                list(commands), lambda: core.propose(list(commands.values()), now, is_urgent=is_urgent)
+            )
         for waiter in requests:
             if isinstance(waiter.operation, tuple):
                 self._submit_entries([waiter], partial(core.change_members, *waiter.operation, now))

@@ -39,6 +39,7 @@ from blockstore.codec.messages import (
 )
 from blockstore.codec.wire.general_messages import check_response
 from blockstore.consensus.raft_driver import RaftNode
+from blockstore.control.relay.exchange import is_relayed
 from blockstore.control.state.machine import ControlState, check_transaction
 from blockstore.control.state.views import CLUSTER, AddressOverride, Views
 from blockstore.control.state.watches import Prefix, Watches
@@ -404,7 +405,9 @@ class Replica:
             return revision  # On a slow disk, another commit would outlast this attempt too.
         self._n_proposing += 1
         try:
-            index = await self.raft.propose(encode_command(transaction), deadline)
+            index = await self.raft.propose(
+                encode_command(transaction), deadline, is_urgent=self._is_urgent(transaction)
+            )
             outcome = self._outcomes.pop(index, None)
         finally:
             self._n_proposing -= 1
@@ -415,6 +418,11 @@ class Replica:
         if isinstance(outcome, TransactionConflict):
             raise TransactionConflict(*outcome.fields)
         return outcome
+
+    def _is_urgent(self, transaction: Transaction) -> bool:
+        """Return False for the floors of a large cluster, whose traffic would otherwise be quadratic."""
+        kinds = {key.partition("/")[0] for key, _ in transaction.puts}
+        return kinds != {"floor"} or bool(transaction.deletes) or not is_relayed(self.views)
 
     def address_of(self, node: NodeId) -> Address | None:
         """Return the last known RPC address of a node, or None if the node is unknown."""

@@ -19,8 +19,11 @@ from blockstore.volume.chunks.entry import OPEN
 
 FLOOR_ROUND_SECONDS = 1.0
 """The pause before each round, in which a node records all floors that are due."""
-FLOOR_REST_SECONDS = 9.0
-"""How long a volume is not due after its floor was recorded."""
+FLOOR_REST_SECONDS = 8.5
+"""How long a volume is not due after its floor was recorded.
+
+With one round and two commits, each of which a learner may see two heartbeats late, this makes ten seconds.
+"""
 FLOORS_PER_COMMIT = 200
 """A floor takes about 100 bytes of a transaction."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import statistics
 from collections.abc import Awaitable, Callable
 
 import msgspec
@@ -39,6 +40,34 @@ def report(case: LargeCluster, node: int, patch: pytest.MonkeyPatch, **fields: o
     heartbeats = case.control(node).heartbeats
     build = heartbeats._build_full_report
     patch.setattr(heartbeats, "_build_full_report", lambda: dataclasses.replace(build(), **fields))
+
+
+def test_floors_of_many_busy_nodes_reach_learners_in_batches():
+    async def write(bucket, delay_seconds):
+        await trio.sleep(delay_seconds)
+        while True:
+            await bucket.put("key", b"value")
+            await trio.sleep(0.5)
+
+    async def script(case):
+        buckets = [await case.store.create_bucket(f"b{number}") for number in range(16)]
+        idle = await case.measure(1.0)
+        async with trio.open_nursery() as nursery:
+            for number, bucket in enumerate(buckets):
+                nursery.start_soon(write, bucket, number / len(buckets))
+            await trio.sleep(1.5)
+            revision = case.leader.revision
+            busy = await case.measure(2.0)
+            n_commits = case.leader.revision - revision
+            nursery.cancel_scope.cancel()
+        assert n_commits >= 24
+        added = statistics.mean(busy[node].received - idle[node].received for node in case.learners())
+        assert added <= 1.5 / config.HEARTBEAT_SECONDS
+        revision = case.leader.revision
+        await trio.sleep(2 * config.HEARTBEAT_SECONDS)
+        assert all(case.control(node).revision >= revision for node in case.learners())
+
+    run_large(8, 2, script, {"FLOOR_REST_SECONDS": 0.0})
 
 
 def test_failure_of_the_leaders_machine() -> None:

@@ -173,7 +173,7 @@ class SimRaftMember:
     def propose(self, commands: list[bytes]) -> None:
         assert self.core is not None
         try:
-            ready = self.core.propose(commands, self.clock())
+            ready = self.core.propose(commands, self.clock(), is_urgent=self.core.log.last_index % 2 == 0)
         except (NotLeader, Busy):
             return
         self.proposed |= {entry.index: (entry.term, entry.payload) for entry in ready.persist}

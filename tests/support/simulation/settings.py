@@ -91,7 +91,7 @@ HIBERNATION_CHOICES: dict[str, Sequence[int | float]] = {
     "OWNERS_STABLE_SECONDS": (0.0, 1.0),
     "BUSY_RESIDENCE_SECONDS": (0.0, 600.0),
     "FLOOR_ROUND_SECONDS": (0.05, 1.0),
-    "FLOOR_REST_SECONDS": (0.0, 9.0),
+    "FLOOR_REST_SECONDS": (0.0, 8.5),
 }
 """Settings that every seed overrides. Open sessions and views keep a volume awake until they expire."""
 

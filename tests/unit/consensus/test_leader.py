@@ -117,6 +117,33 @@ def test_commit_is_announced_to_matching_followers() -> None:
     assert [to for to, _ in harness.taken()] == [C], "the term of B's last entry was compacted"
 
 
+def test_only_learners_wait_for_entries_that_are_not_urgent() -> None:
+    harness = LeaderHarness()
+    leading = harness.leading
+    for node in (B, C, D):
+        harness.respond(node)
+
+    def append(index, is_urgent):
+        harness.log.append([LogEntry(index, TERM, COMMAND)])
+        leading.replicate(is_urgent=is_urgent)
+        return {to: [entry.index for entry in message.entries] for to, message in harness.taken()}
+
+    def commit(index):
+        leading.commit = index
+        leading.announce_commit()
+        return {to for to, _ in harness.taken()}
+
+    assert append(11, False) == {B: [11], C: [11]}
+    assert append(12, True) == {B: [12], C: [12], D: [11, 12]}
+    assert append(13, False) == {B: [13], C: [13]}
+    assert commit(13) == {B, C, D}, "this commit includes an urgent entry"
+    append(14, False)
+    assert commit(14) == {B, C}
+    harness.respond(D, match=12)
+    [(to, message)] = harness.taken()
+    assert (to, message.commit, len(message.entries)) == (D, 14, 2)
+
+
 def test_removed_member_receives_no_messages() -> None:
     harness = LeaderHarness()
     harness.membership.restore(1, Members((A, B)))
