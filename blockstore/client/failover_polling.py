@@ -4,7 +4,7 @@ Ordinary retries back off to a few per second, which would add up to a third of 
 session therefore looks up the owner more often, within three limits that protect the control plane:
 
 - It polls only while a request is between `FIRST_POLL_SECONDS` and `LAST_POLL_SECONDS` old. A long outage
-  causes no more traffic than the ordinary retries.
+  causes no more traffic than the ordinary retries. Those of a busy owner look it up only rarely.
 - All requests of a session share one schedule, and an ordinary lookup counts as a poll.
 - The interval grows with the duration of the last lookup, so many waiting clients slow each other down.
 
@@ -26,6 +26,9 @@ POLL_SECONDS = 0.025
 LOOKUP_DURATIONS_PER_POLL = 5
 """The least interval between polls, as a multiple of the last lookup's duration."""
 
+BUSY_POLL_SECONDS = 2.0
+"""The interval while the owner refuses a request as busy. An isolated owner never learns of its successor."""
+
 _SLEEP_SECONDS_MIN = 0.001
 """Keeps a request from spinning when a timer fires slightly early."""
 
@@ -45,6 +48,10 @@ class FailoverPolling:
     def is_due(self, began: float, now: float) -> bool:
         """Return True if the request should look up the owner now."""
         return now >= self._allowed_at and began + FIRST_POLL_SECONDS <= now <= began + LAST_POLL_SECONDS
+
+    def is_due_while_busy(self, began: float, now: float) -> bool:
+        """Return True if a request that the owner keeps refusing should look up the owner now."""
+        return now >= max(began, self._allowed_at) + BUSY_POLL_SECONDS
 
     def next_check(self, began: float, now: float) -> float:
         """Return when the request should next check for a poll or another request's result, or infinity."""

@@ -270,12 +270,15 @@ class OwnerSession:
             try:
                 if not has_new_epoch:
                     until = min(now + backoff.next(), float(deadline))
-                    if isinstance(attempts.last, Busy):  # The owner is alive, so no failover is expected.
+                    if isinstance(attempts.last, Busy):  # The owner is alive, so a failover is unlikely.
                         if (n_bytes := sum(map(len, payload))) >= WINDOWED_BYTES_MIN:
                             self._payloads.on_completed(2 * n_bytes, math.inf)
                             pause = min(BUSY_PAUSE_SECONDS_MAX, (now - began) / 2) * self.cluster.rng.random()
                             until = min(until + pause, float(deadline))
                         await caller.sleep(until - now)
+                        if not self._refreshing and self._polling.is_due_while_busy(began, caller.now()):
+                            await self._watch(min(float(deadline), caller.now() + config.ATTEMPT_SECONDS))
+                            tried_epoch, owner = self._epoch, self._owner
                     elif has_new_epoch := await self._wait_for_new_epoch(began, until, deadline):
                         tried_epoch, owner = self._epoch, self._owner
                 if owner is None or not (has_new_epoch or isinstance(attempts.last, Busy)):
