@@ -163,3 +163,9 @@ def test_nodes_that_always_report_safe_are_detected(monkeypatch: pytest.MonkeyPa
     run("replicated(1)", 3, script)
     assert any("is read from it only" in violation for violation in found)
     assert any("nobody else has" in violation for violation in found)
+
+
+def test_stray_does_not_allow_a_fault_to_erase_the_only_recorded_copy():
+    chunks = {"moved": (1, frozenset({(1, 0), (2, 0)})), "copied": (1, frozenset({(1, 0), (3, 1)}))}
+    seen = SafetyObservation(0.0, frozenset(), chunks, chunks, chunks, strays=frozenset({("moved", 1)}))
+    assert seen.find_needed_nodes() == {2}

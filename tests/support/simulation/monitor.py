@@ -41,7 +41,7 @@ from tests.support.simulation.placement_checks import (
     find_stray_fragments,
 )
 from tests.support.simulation.safety_monitor import SafetyMonitor
-from tests.support.simulation.safety_oracle import SafetyOracle, last_holders
+from tests.support.simulation.safety_oracle import SafetyOracle
 from tests.support.simulation.slow_disk import SlowDiskMonitor
 
 PENDING_EVENTS_MAX = 50_000
@@ -94,7 +94,7 @@ class ClusterMonitor:
     def is_needed(self, member: SimNode) -> bool:
         """Return True if some chunk would actually be unreadable without this node."""
         moment = self.safety.moment(self._running(), [owner for _, owner in self._serving()])
-        return member.number in last_holders(moment.all_chunks)
+        return member.number in moment.find_needed_nodes()
 
     def check_sealed(self, *, again: bool) -> None:
         """Checksum newly sealed fragments, or all of them if `again` is set."""

@@ -88,6 +88,14 @@ class SafetyObservation:
     strays: frozenset[tuple[Hashable, int]] = frozenset()
     """Chunks, each with a node that stores a fragment which the owner neither expects nor reads."""
 
+    def find_needed_nodes(self) -> frozenset[int]:
+        """Return the nodes that no fault may erase. A stray is no second copy, because it awaits deletion."""
+        recorded = {
+            name: (k, frozenset(piece for piece in pieces if (name, piece[0]) not in self.strays))
+            for name, (k, pieces) in self.all_chunks.items()
+        }
+        return last_holders(self.all_chunks) | last_holders(recorded)
+
 
 @dataclass(frozen=True, slots=True)
 class SafetyClaim:
