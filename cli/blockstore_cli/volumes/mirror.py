@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from pathlib import Path
 
@@ -208,10 +208,11 @@ def demote(names: tuple[str, ...], is_all: bool, peer: str | None) -> None:
     """
 
     def report(name: str) -> None:
-        print_result(
-            {"name": name, "role": "demoted"},
-            f"{name} is demoted and read-only. Run `blockstore mirror promote {name}` at the other site.",
-        )
+        advice = f"Run `blockstore mirror promote {name}` at the other site."
+        with suppress(BlockStoreError):  # The demotion has succeeded.
+            if store.migrations([name]):
+                advice = "It is the source of a migration, which `blockstore migrate --finish` completes."
+        print_result({"name": name, "role": "demoted"}, f"{name} is demoted and read-only. {advice}")
 
     def demote_one(name: str) -> None:
         store.demote(name)

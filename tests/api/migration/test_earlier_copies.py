@@ -155,3 +155,11 @@ def test_refused_change_of_role_gives_advice_about_migration(source, target, buc
     check_refused(target.promote, target.demote, target.cancel_demotion)
     source.migrate(target, finish=True)
     check_refused(source.promote, source.cancel_demotion)
+
+
+def test_advice_for_a_demoted_source_makes_the_target_writable(source, target, bucket, command, tmp_path):
+    source.migrate(target)
+    assert "migrate --finish" in command("mirror", "demote", "data", "--store", tmp_path / "source").out
+    source.migrate(target, finish=True)
+    target.bucket("data").put("new", b"value")
+    assert target.bucket("data").get("new") == b"value"
