@@ -768,7 +768,7 @@ class FragmentStore:
         fragment = self._fragments.get(chunk)
         try:
             self._check(chunk, epoch)
-            if fragment is not None and fragment.failed is not None:
+            if fragment is not None and not isinstance(fragment.failed, NoSpace | None):
                 raise fragment.failed
         except BlockStoreError as error:
             on_done(error)
@@ -811,6 +811,9 @@ class FragmentStore:
 
     def _free(self, fragment: Fragment, on_done: OnDone) -> None:
         """Write a free header to the fragment's slot, then release the slot."""
+        if isinstance(fragment.failed, NoSpace):  # The disk is healthy, and needs the space.
+            self._slots.remove_unwritable(fragment.slot, on_done)
+            return
         if fragment.failed is not None:
             on_done(fragment.failed)
             return

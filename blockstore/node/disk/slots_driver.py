@@ -266,6 +266,17 @@ class SlotFiles:
         """Remove a slot whose file is damaged."""
         self._remove(header)
 
+    def remove_unwritable(self, slot: int, on_done: Callable[[BlockStoreError | None], None]) -> None:
+        """Remove a slot that cannot get a free header, and report when that is durable."""
+
+        def on_removed(error: BlockStoreError | None) -> None:
+            self._on_removed(partial(on_done, error), error)
+
+        self.drop(slot)
+        self.reserved.forget(slot)
+        self._n_removing += 1
+        self._disk.submit_remove(file_name(slot), on_removed)
+
     # --- reserved slots
 
     def replenish_reserve(self) -> None:

@@ -444,3 +444,25 @@ def test_failed_allocation_releases_partial_space(monkeypatch: pytest.MonkeyPatc
     assert harness.appended(chunk(1), 50_000, PIECE) == 50_000 + MiB
     harness.restart()
     assert harness.read(chunk(1), 50_000, MiB) == PIECE
+
+
+@pytest.mark.parametrize("failing", ["append", "delete"])
+def test_fragment_is_deleted_after_a_write_found_no_space(harness, monkeypatch, failing):
+    """On a copy-on-write file system, even a write to allocated space can fail."""
+
+    def refuse(operation, file):
+        if (operation, file) == ("write", name):
+            raise NoSpace("disk")
+
+    harness.appended(A, 0, DATA)
+    harness.appended(B, 0, DATA)
+    name = file_of(harness, A)
+    with monkeypatch.context() as patch:
+        patch.setattr(harness.disk, "check", refuse)
+        outcome = harness.appended(A, len(DATA), b"x") if failing == "append" else harness.deleted(A)
+    assert isinstance(outcome, NoSpace)
+    assert harness.deleted(A) is None
+    assert not harness.disk.has(name)
+    harness.restart()
+    assert harness.state(A) is None
+    assert harness.read(B, 0, len(DATA)) == DATA
