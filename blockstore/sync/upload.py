@@ -360,7 +360,8 @@ def copy_file(
 ) -> int:
     """Copy a newly opened, unbuffered local file to `path` atomically, and return the number of bytes.
 
-    `advance` receives the number of newly copied bytes.
+    `advance` receives the number of newly copied bytes. As in a directory copy, a file that is up to date
+    keeps the extended attributes that its source cannot hold.
 
     Raises:
         FileChanged: The file changed during every attempt to read it.
@@ -369,9 +370,22 @@ def copy_file(
         return copy_stream(tree, file, path, advance)
     with tree._whole_file() as writer:
         status, size = copy_stable(file, writer.write, writer.discard, advance)
-        new = _build_entry(file.fileno(), str(file.name), status, b"", on_left_out)
-        _put(writer, path, new, size, exclusive=exclusive)
+        stored = {} if exclusive else _read_xattrs_if_up_to_date(tree, path, status)
+        new = _build_entry(file.fileno(), str(file.name), status, b"", on_left_out, stored)
+        kept = {name: value for name, value in stored.items() if not _is_removed(file.fileno(), name)}
+        xattrs = {**kept, **new.xattrs}
+        if not _can_store(xattrs, str(file.name), on_left_out):
+            xattrs = dict(stored)
+        _put(writer, path, new._replace(xattrs=xattrs), size, exclusive=exclusive)
     return size
+
+
+def _read_xattrs_if_up_to_date(tree: UploadTarget, path: str, source: os.stat_result) -> Mapping[str, bytes]:
+    """Return a tree file's extended attributes, or none if it is missing or differs from `source`."""
+    with suppress(FileNotFoundError):
+        if is_up_to_date(tree.stat(path), source.st_mode, source.st_size, source.st_mtime_ns):
+            return tree.getxattrs(path)
+    return {}
 
 
 def copy_stream(tree: UploadTarget, file: BinaryIO, path: str, advance: Callable[[int], object]) -> int:
@@ -502,13 +516,13 @@ def _xattrs(
     return xattrs
 
 
-def _is_removed(path: str, name: str) -> bool:
+def _is_removed(file: int | str, name: str) -> bool:
     """Return True if a local file lacks an unlisted attribute that its file system could hold.
 
     ACLs are part of the permissions, which a copy always takes from its source.
     """
     try:
-        get_xattr(path, name)
+        get_xattr(file, name)
     except OSError as error:
         return error.errno == ENOATTR or name in ACL_NAMES
     return False

@@ -5,7 +5,10 @@ import subprocess
 import sys
 from contextlib import contextmanager
 
+import pytest
+
 import blockstore
+from blockstore.sync.upload import copy_file
 
 WRITE_AND_CRASH = """
 import os, sys, blockstore
@@ -35,7 +38,17 @@ def test_store_on_a_full_tmpfs_opens_read_only(namespace, tmp_path):
         assert subprocess.check_output([sys.executable, "-m", "blockstore_cli.main", *get]) == b"value"
 
 
-def test_upload_removes_only_attributes_that_the_source_could_hold(namespace, tmp_path):
+def replace_directory(tree, source):
+    tree.copy_in(source, f"/{source.name}", replace=True)
+
+
+def replace_file(tree, source):
+    with (source / "file").open("rb", 0) as file:
+        copy_file(tree, file, f"/{source.name}/file")
+
+
+@pytest.mark.parametrize("replace", [replace_directory, replace_file])
+def test_upload_removes_only_attributes_that_the_source_could_hold(namespace, tmp_path, replace):
     (tmp_path / "capable").mkdir()
     with blockstore.open(tmp_path / "store") as store, mounted("ramfs", tmp_path / "plain"):
         tree = store.create_file_tree("tree")
@@ -43,5 +56,8 @@ def test_upload_removes_only_attributes_that_the_source_could_hold(namespace, tm
             (tmp_path / name / "file").touch()
             tree.copy_in(tmp_path / name, f"/{name}")
             tree.setxattrs(f"/{name}/file", {"user.tag": b"red"})
-            tree.copy_in(tmp_path / name, f"/{name}", replace=True)
+            replace(tree, tmp_path / name)
             assert tree.getxattrs(f"/{name}/file") == expected
+            (tmp_path / name / "file").write_bytes(b"changed")
+            replace(tree, tmp_path / name)
+            assert tree.getxattrs(f"/{name}/file") == {}
