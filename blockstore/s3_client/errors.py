@@ -7,6 +7,7 @@ retryable conflict is an `AlreadyExistsError`. Errors are therefore classified b
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from html import unescape
 from typing import NamedTuple
 
@@ -79,14 +80,15 @@ _PERMANENT_STATUSES = {501, 505}
 def parse_error_response(error: Exception) -> S3ErrorResponse:
     """Extract the HTTP status, S3 error code and message from an obstore exception."""
     text, _, details = str(error).partition("\n\nDebug source")
-    status = re.search(r"status code: (\d+)", text)
-    code = re.search(r"<Code>(.*?)</Code>", text) or re.search(r"\(code: (\w+)\)", text)
-    message_match = re.search(r"<Message>(.*?)</Message>", text, re.DOTALL)
-    if message_match is not None:
-        message = unescape(message_match[1])
+    status = re.search(r"status code: ([0-9]{3})\b", text)
+    code = re.search(r"<Code>([^<\n]*)</Code>", text) or re.search(r"\(code: (\w+)\)", text)
+    message, end_tag, _ = text.partition("<Message>")[2].partition("</Message>")
+    if end_tag:
+        with suppress(ValueError):  # A character reference has thousands of digits.
+            message = unescape(message)
     elif status is not None or code is not None:
         # Strip the tags of a proxy's HTML error page.
-        message = re.sub(r"<[^>]*>", " ", text.rpartition("status code: ")[2])
+        message = re.sub(r"<[^<>]*>", " ", text.rpartition("status code: ")[2])
     else:
         message = _cause(details) or text
     return S3ErrorResponse(
