@@ -266,7 +266,8 @@ def promote(names: tuple[str, ...], is_all: bool, peer: str | None, force: bool,
                 if role in ("mirror", "demoted")
             ]
             if losses:
-                warnings = [
+                warnings = _describe_migrations(store, list(roles))
+                warnings += [
                     _describe_live_source(mirrors[name], peer_role)
                     for name, peer_role in sorted(_find_live_sources(store, roles).items())
                     if name in mirrors
@@ -434,6 +435,17 @@ def _describe_live_source(entry: blockstore.MirrorStatus, peer_role: str) -> str
         f"mirror, and its new writes will move to a `diverged` snapshot at {entry.peer}. To switch without "
         "loss, demote it there and promote without --force."
     )
+
+
+def _describe_migrations(store: blockstore.Store, names: list[str]) -> list[str]:
+    """Warn about the migrations that a forced promotion would end. Errors must not prevent a failover."""
+    with suppress(BlockStoreError):
+        return [
+            f"{name} takes part in a migration. After this promotion, both stores may accept writes, and the "
+            "migration cannot be finished. If both still exist, use `blockstore migrate` instead."
+            for name in store.migrations(names)
+        ]
+    return []
 
 
 def _describe_loss(name: str, role: str, entry: blockstore.MirrorStatus | None) -> str:

@@ -163,3 +163,9 @@ def test_advice_for_a_demoted_source_makes_the_target_writable(source, target, b
     source.migrate(target, finish=True)
     target.bucket("data").put("new", b"value")
     assert target.bucket("data").get("new") == b"value"
+
+
+def test_forced_promotion_warns_about_the_migration(source, target, bucket, command, tmp_path):
+    source.migrate(target)
+    output = command("mirror", "promote", "data", "--force", "--yes", "--store", tmp_path / "target")
+    assert "data takes part in a migration" in output.err
