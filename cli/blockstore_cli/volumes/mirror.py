@@ -211,7 +211,7 @@ def demote(names: tuple[str, ...], is_all: bool, peer: str | None) -> None:
         advice = f"Run `blockstore mirror promote {name}` at the other site."
         with suppress(BlockStoreError):  # The demotion has succeeded.
             if store.migrations([name]):
-                advice = "It is the source of a migration, which `blockstore migrate --finish` completes."
+                advice = "It is the source of a migration, so run `blockstore migrate --finish --to TARGET`."
         print_result({"name": name, "role": "demoted"}, f"{name} is demoted and read-only. {advice}")
 
     def demote_one(name: str) -> None:
@@ -438,11 +438,11 @@ def _describe_live_source(entry: blockstore.MirrorStatus, peer_role: str) -> str
 
 
 def _describe_migrations(store: blockstore.Store, names: list[str]) -> list[str]:
-    """Warn about the migrations that a forced promotion would end. Errors must not prevent a failover."""
+    """Warn about the migrations that a forced promotion can end. Errors must not prevent a failover."""
     with suppress(BlockStoreError):
         return [
-            f"{name} takes part in a migration. After this promotion, both stores may accept writes, and the "
-            "migration cannot be finished. If both still exist, use `blockstore migrate` instead."
+            f"{name} takes part in a migration. If this makes it writable in both stores, the "
+            "migration cannot be finished. While both exist, use `blockstore migrate` instead."
             for name in store.migrations(names)
         ]
     return []
