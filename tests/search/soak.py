@@ -5,11 +5,10 @@ the proofs of a row share the minutes. Each proof prints its counts, its seeds a
 that reproduces it. Its output is saved in a file and the last lines are shown here.
 
 The run prints its seed first and derives each proof's first seed from it, so `make soak SEED=N` repeats the
-same sequences of seeds. How far a proof gets in its sequence depends on the machine. The proofs "openings"
-and "crash states" make no random choices and take no seed.
+same sequences of seeds. How far a proof gets in its sequence depends on the machine. The proof "openings"
+makes no random choices and takes no seed.
 
-Exits with 1 if a proof fails or hangs, otherwise with 0. Running out of time before all crash states are
-tried is reported but is not a failure.
+Exits with 1 if a proof fails or hangs, otherwise with 0.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from typing import Literal
 
 import trio
 
-State = Literal["held", "failed", "unfinished"]
+State = Literal["held", "failed"]
 
 GRACE_MINUTES = 10.0
 """Extra time for a proof to finish its last round and verify its data before it counts as hung."""
@@ -44,13 +43,12 @@ class Proof:
     arguments: tuple[str, ...]  # of python
     share: float  # of the minutes
     n_lines: int  # trailing output lines that form its summary
-    takes_minutes: bool = True  # if False, it runs until done or until its share of time is over
     seed_option: str | None = None  # the option that sets its first seed
-    hang_minutes: float | None = None  # if set, it must finish, and this limit replaces its share
+    hang_minutes: float | None = None  # if set, it runs until it is done, and this limit replaces its share
 
     def command(self, minutes: float, seed: int) -> list[str]:
         command = [sys.executable, *self.arguments]
-        if self.takes_minutes:
+        if self.hang_minutes is None:
             command += ["--minutes", f"{minutes * self.share:g}"]
         if self.seed_option:
             first_seed = random.Random(f"{seed} {self.name}").randrange(10**6, 10**9)
@@ -60,7 +58,7 @@ class Proof:
     def limit_seconds(self, minutes: float) -> float:
         if self.hang_minutes is not None:
             return 60 * self.hang_minutes
-        return 60 * (minutes * self.share + (GRACE_MINUTES if self.takes_minutes else 0))
+        return 60 * (minutes * self.share + GRACE_MINUTES)
 
 
 RECORDED_SEEDS = Proof(
@@ -68,7 +66,6 @@ RECORDED_SEEDS = Proof(
     ("-m", "tests.search.recorded_seeds"),
     share=0.0,
     n_lines=8,
-    takes_minutes=False,
     hang_minutes=60.0,
 )
 
@@ -149,10 +146,10 @@ ROWS: tuple[tuple[Proof, ...], ...] = (
         ),
         Proof(
             "crash states",
-            ("-m", "tests.search.crash", "--operations", "3", "--processes", "1"),
+            ("-m", "tests.search.crash", "--operations", "3"),
             share=0.4,
             n_lines=8,
-            takes_minutes=False,
+            seed_option="--seed",
         ),
     ),
 )
@@ -172,8 +169,6 @@ class SoakResult:
         shown = output[-self.proof.n_lines :]
         if self.state == "failed":
             shown.append(f"FAILED; all that it said is in {self.output}")
-        elif self.state == "unfinished":
-            shown.append("Stopped when its time was over: not all was tried.")
         return [f"== {self.proof.name}, {self.seconds / 60:.1f} minutes", *(f"   {line}" for line in shown)]
 
 
@@ -227,11 +222,10 @@ async def soak(
 
 
 def verdict(results: Sequence[SoakResult]) -> str:
-    of: dict[State, list[str]] = {"held": [], "failed": [], "unfinished": []}
+    of: dict[State, list[str]] = {"held": [], "failed": []}
     for result in results:
         of[result.state].append(result.proof.name)
     parts = [f"{len(of['held'])} of {len(results)} proofs held"]
-    parts += [f"not all tried: {', '.join(of['unfinished'])}"] if of["unfinished"] else []
     parts += [f"FAILED: {', '.join(of['failed'])}"] if of["failed"] else []
     return "; ".join(parts) + "."
 
@@ -254,8 +248,6 @@ async def _run(proof: Proof, minutes: float, seed: int, output: Path) -> SoakRes
         )
         returned = result.returncode
     state: State = "held" if returned == 0 else "failed"
-    if returned is None and not proof.takes_minutes and proof.hang_minutes is None:
-        state = "unfinished"
     return SoakResult(proof, state, time.monotonic() - started_at, output)
 
 

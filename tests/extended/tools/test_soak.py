@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import trio
 
+from tests.search import crash
 from tests.search.soak import RECORDED_SEEDS, ROWS, Proof, exit_code, main, soak, verdict
+from tests.support.crash.parallel import SUBJECTS
 from tests.support.waiting import LIMIT_SECONDS
 
 
-def proof(name: str, code: str, *, takes_minutes: bool = True, share: float = 1.0) -> Proof:
-    return Proof(name, ("-c", code), share=share, n_lines=2, takes_minutes=takes_minutes)
+def proof(name: str, code: str, *, hang_minutes: float | None = None, share: float = 1.0) -> Proof:
+    return Proof(name, ("-c", code), share=share, n_lines=2, hang_minutes=hang_minutes)
 
 
 def test_the_proofs_of_a_row_share_its_minutes() -> None:
@@ -26,12 +29,12 @@ def test_the_proofs_of_a_row_share_its_minutes() -> None:
 def test_seeded_proofs_receive_their_share_of_minutes() -> None:
     seeded = Proof("p", ("-m", "x"), share=0.25, n_lines=1)
     assert seeded.command(60, 7)[1:] == ["-m", "x", "--minutes", "15"]
-    assert proof("p", "pass", takes_minutes=False).command(60, 7)[1:] == ["-c", "pass"]
+    assert proof("p", "pass", hang_minutes=1).command(60, 7)[1:] == ["-c", "pass"]
 
 
 def test_first_seeds_are_derived_from_the_seed_of_the_run() -> None:
     proofs = [proof for row in ROWS for proof in row]
-    assert {proof.name for proof in proofs if not proof.seed_option} == {"openings", "crash states"}
+    assert {proof.name for proof in proofs if not proof.seed_option} == {"openings"}
     for proof in proofs:
         assert proof.command(60, 7) == proof.command(60, 7)
         assert (proof.command(60, 7) != proof.command(60, 8)) == bool(proof.seed_option)
@@ -58,22 +61,29 @@ def _runs(pid: int) -> bool:
         return False
 
 
-async def test_unfinished_exhaustive_search_is_stopped_and_reported(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+async def test_unfinished_search_fails_and_its_workers_are_stopped(tmp_path: Path) -> None:
     pause = "import signal; signal.pause()"
     begin = (
         f"import subprocess, sys; print(subprocess.Popen([sys.executable, '-c', {pause!r}]).pid, flush=True)"
     )
     forever = f"{begin}; {pause}"
-    results = await soak([[proof("states", forever, takes_minutes=False, share=0.008)]], 10.0, tmp_path, 7)
+    results = await soak([[proof("states", forever, hang_minutes=0.08)]], 10.0, tmp_path, 7)
     started = int((tmp_path / "states.log").read_text())
     with trio.fail_after(LIMIT_SECONDS):
         while _runs(started):  # the orphan is reaped shortly after its parent exits
             await trio.lowlevel.checkpoint()
-    assert "Stopped when its time was over: not all was tried." in capsys.readouterr().out
-    assert verdict(results) == "0 of 1 proofs held; not all tried: states."
-    assert exit_code(results) == 0
+    assert verdict(results) == "0 of 1 proofs held; FAILED: states."
+    assert exit_code(results) == 1
+
+
+@pytest.mark.parametrize("broken", [None, *SUBJECTS])
+def test_crash_search_reports_each_subject_when_its_time_is_over(broken, monkeypatch, capsys):
+    [search] = (proof for row in ROWS for proof in row if proof.name == "crash states")
+    monkeypatch.setattr("sys.argv", [*search.command(0, 7)[2:], "--depth", "0"])
+    if broken:
+        monkeypatch.setattr(type(SUBJECTS[broken]), "recover", Mock(side_effect=AssertionError("lost write")))
+    assert crash.main() == bool(broken)
+    assert ("lost write" in capsys.readouterr().out) == bool(broken)
 
 
 async def test_hanging_proof_fails(

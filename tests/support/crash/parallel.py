@@ -1,9 +1,11 @@
-"""Parallel crash exploration of all operation sequences of a given length."""
+"""Crash exploration of the operation sequences of a given length: all of them in parallel, or a sample."""
 
 from __future__ import annotations
 
+import random
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from itertools import chain, takewhile
 from typing import Any, NamedTuple
 
 from tests.support.crash.explore import (
@@ -50,14 +52,29 @@ def explore(
 
 def _explore_share(task: tuple[str, int, int, int]) -> ExplorationResult:
     name, n_operations, depth, part = task
+    numbered = enumerate(sequences(SUBJECTS[name], n_operations))
+    return _run(
+        name, depth, (sequence for number, sequence in numbered if number // len(STAGGERS) % PARTS == part)
+    )
+
+
+def explore_sample(name: str, n_operations: int, depth: int, seed: int, seconds: float) -> ExplorationResult:
+    """Explore sequences in random order in this process, at least one, until the time is over."""
+    deadline = time.monotonic() + seconds
+    candidates = list(sequences(SUBJECTS[name], n_operations))
+    random.Random(seed).shuffle(candidates)
+    further = takewhile(lambda _: time.monotonic() < deadline, candidates[1:])
+    return _run(name, depth, chain(candidates[:1], further))
+
+
+def _run(name: str, depth: int, chosen: Iterable[tuple[str, int | None, Sequence[str]]]) -> ExplorationResult:
     began = time.process_time()
     explorer = CrashExplorer[Any](SUBJECTS[name], depth)
     failures = list[str]()
     with explorer.subject.small_files():
-        for number, sequence in enumerate(sequences(explorer.subject, n_operations)):
-            if number // len(STAGGERS) % PARTS == part:
-                try:
-                    explorer.run(*sequence)
-                except CrashCheckFailed as failure:
-                    failures.append(str(failure))
+        for sequence in chosen:
+            try:
+                explorer.run(*sequence)
+            except CrashCheckFailed as failure:
+                failures.append(str(failure))
     return ExplorationResult(explorer.counts, failures, time.process_time() - began)
