@@ -35,6 +35,9 @@ STAGGERS = (0, 2, None)
 DEPTH = 1
 """Number of nested crashes during recovery."""
 
+REMEMBERED_STATES_MAX = 100_000
+"""They take about 1 GB."""
+
 USE_EVERY = 8
 """One in this many distinct recovered disks receives more writes and crashes again."""
 
@@ -142,6 +145,12 @@ class CrashExplorer(Generic[F]):
             self._path.append(f"moment {n}")
             self._fail_at(state, facts, self.depth)
             self._path.pop()
+
+    def limit_memory(self) -> None:
+        """Forget the checked states if there are too many. They are then checked and counted again."""
+        if len(self._judged) > REMEMBERED_STATES_MAX:
+            self._judged.clear()
+            self._used.clear()
 
     def _fail_at(self, state: DiskState, facts: F, depth: int) -> None:
         for n, crashed in enumerate(losses(state)):

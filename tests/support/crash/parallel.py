@@ -73,6 +73,7 @@ def _run(name: str, depth: int, chosen: Iterable[tuple[str, int | None, Sequence
     failures = list[str]()
     with explorer.subject.small_files():
         for sequence in chosen:
+            explorer.limit_memory()
             try:
                 explorer.run(*sequence)
             except CrashCheckFailed as failure:
