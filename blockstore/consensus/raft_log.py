@@ -5,6 +5,8 @@ This module maintains these rules:
 
     - At most one batch and one slot of the vote record are being written at a time. That makes torn writes
       distinguishable from corruption.
+    - A segment's header is durable before its first batch is written, and that batch is durable before any
+      earlier segment is removed. Otherwise a power failure would leave a log that looks damaged.
     - After a restart, the last batch is rewritten and synced before it counts as durable. It may have been
       read from pages that were never synced, or that the kernel marked clean after a failed sync (Rebello et
       al., ATC 2020).
@@ -266,6 +268,7 @@ class RaftLog:
         self._spare: _Segment | None = None
         self._creating_spare = False
         self._appended_bytes = 0  # since the log was loaded
+        self._deferred_drop: int | None = None  # the index of a `drop_below` that awaits the current write
         self._waits_for_spare = False
         self._error: BlockStoreError | None = None
         self._queue: deque[LogBatch] = deque()
@@ -326,7 +329,7 @@ class RaftLog:
         batch = replace(self._queue[0], sequence=self._sequence + 1)
         assert self._current is not None
         if self._current.offset + batch_bytes(batch.entries) > RAFT_SEGMENT_BYTES:
-            if self._spare is None:
+            if self._spare is None or self._creating_spare:
                 self._waits_for_spare = True
                 self._create_spare()
                 return
@@ -350,6 +353,8 @@ class RaftLog:
             self._appended_bytes += n_bytes
             self._sequence += 1
             self._last_is_mark = not batch.entries
+            if self._deferred_drop is not None:
+                self.drop_below(self._deferred_drop)
             # `load` removes an unused segment, so a short-lived process creates one only when it needs it.
             is_long_lived = self._appended_bytes > RAFT_SEGMENT_BYTES // 32
             if self._current.offset > RAFT_SEGMENT_BYTES // 2 and self._spare is None and is_long_lived:
@@ -475,6 +480,10 @@ class RaftLog:
 
     def drop_below(self, index: int) -> None:
         """Remove the segments that hold only entries below `index`, which a durable snapshot covers."""
+        if self._current is not None and self._current.offset == FIRST_BATCH_OFFSET:
+            self._deferred_drop = index
+            return
+        self._deferred_drop = None
         drop, self._superseded = self._superseded, []
         while len(self._segments) > 1 and self._segments[1][1] <= index:
             number = self._segments.pop(0)[0]
