@@ -10,7 +10,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from functools import partial, update_wrapper
-from types import FunctionType
+from types import FunctionType, NoneType
 from typing import Any, TypeVar, cast
 
 from blockstore.arguments.conversion import (
@@ -32,8 +32,20 @@ _BOOL_IS_NUMBER = frozenset(
 )  # fmt: skip
 """The numeric parameters that take a `bool`. As a size or an ID, it is a misplaced flag."""
 
-_NONE_IS_EMPTY = frozenset({"hosts", "length", "prefix", "replace", "rules"})
-"""The parameters for which None and `""` select an empty default. None also selects a default callback."""
+_BOOL_IS_NUMBER_IN_TREES = frozenset(
+    {"chmod.mode", "locked.length", "read.length", "set_attributes.gid", "set_attributes.mode",
+     "set_attributes.uid", "truncate.size", "write.mode"}
+)  # fmt: skip
+"""The parameters of trees that take a `bool`, like their counterparts in `os`."""
+
+_NONE_IS_EMPTY = frozenset({"hosts", "length", "replace", "rules"})
+"""The parameters for which None and `""` select an empty default."""
+
+_FALSE_IS_DEFAULT = frozenset({"delimiter", "encoding", "environment", "metadata", "policy", "prefix"})
+"""The optional parameters, besides callbacks, for which any false value selects the default.
+
+Programs pass one with `prefix=is_training and "train/"`.
+"""
 
 _PLAIN_CALLS_MAX = 64
 
@@ -105,11 +117,11 @@ class _Signature:
 
     def _inspect(self) -> tuple[list[str], dict[str, Converter]]:
         """Return the names of the positional parameters, and the converter of each parameter."""
-        namespace = inspect.unwrap(self._function).__globals__
+        function = inspect.unwrap(self._function)
         parameters = inspect.signature(self._function).parameters.values()
         return (
             [item.name for item in parameters if item.kind <= item.VAR_POSITIONAL],
-            {item.name: _converter_of(item, namespace) for item in parameters},
+            {item.name: _converter_of(item, function) for item in parameters},
         )
 
     def convert(
@@ -138,17 +150,27 @@ def _to_default(default: object, value: object) -> object:
     return default
 
 
-def _converter_of(parameter: inspect.Parameter, namespace: dict[str, Any]) -> Converter:
+def _false_to_default(default: object, value: object) -> object:
+    if type(value) not in (NoneType, bool, int, str, bytes, tuple, list, dict) or value:
+        raise TypeMismatch(value)
+    return default
+
+
+def _converter_of(parameter: inspect.Parameter, function: Callable[..., Any]) -> Converter:
     if parameter.annotation is parameter.empty:
         return UNCHECKED
     try:
-        converter = converter_for(eval(parameter.annotation, namespace))
+        converter = converter_for(eval(parameter.annotation, function.__globals__))
     except NameError:  # The class is imported only for type checkers, so the function checks the value.
         return UNCHECKED
-    if parameter.name in _BOOL_IS_NUMBER:
+    name, default = parameter.name, parameter.default
+    owner, _, method = function.__qualname__.rpartition(".")
+    if name in _BOOL_IS_NUMBER or ("Tree" in owner and f"{method}.{name}" in _BOOL_IS_NUMBER_IN_TREES):
         converter = any_of(converter, BOOL_AS_INT)
-    default = parameter.default
-    is_callback = inspect.isfunction(default)
-    if is_callback or (parameter.name in _NONE_IS_EMPTY and default is not False and default in ("", (), 0)):
-        converter = any_of(converter, Converter("", partial(_to_default, default)))
+    if default is parameter.empty:
+        return converter
+    if name in _FALSE_IS_DEFAULT or name.startswith("on_") or inspect.isfunction(default):
+        return any_of(converter, Converter("", partial(_false_to_default, default)))
+    if name in _NONE_IS_EMPTY and default is not False and default in ("", (), 0):
+        return any_of(converter, Converter("", partial(_to_default, default)))
     return converter
