@@ -51,6 +51,7 @@ EXPECT_BYTES_MIN: Final = MiB
 """Only an upload of this size waits a round trip for `100 Continue`, which spares sending a refused one."""
 
 _STAND_IN_ENDPOINT: Final = "https://s3.invalid"
+_BUCKET_KEY_HEADER: Final = "x-amz-server-side-encryption-bucket-key-enabled"
 _STAND_IN_BUCKET: Final = "bucket"
 """botocore refuses names that other servers have, such as the host `s3_1` and Ceph's `tenant:bucket`. With an
 endpoint, it therefore builds requests for these names, which are replaced before signing."""
@@ -223,6 +224,8 @@ class S3Client:
             context.setdefault("signing", {})["region"] = self.region
         if self._settings.is_requester_paying:
             headers["x-amz-request-payer"] = "requester"
+        if _BUCKET_KEY_HEADER in headers:  # Older releases of botocore capitalize booleans.
+            headers[_BUCKET_KEY_HEADER] = str(headers[_BUCKET_KEY_HEADER]).lower()
         if int(headers.get("Content-Length", 0)) < EXPECT_BYTES_MIN:
             headers.pop("Expect", None)
         if model.name == "PutObjectRetention":  # It needs a checksum, and every server knows this one.

@@ -142,9 +142,7 @@ def encryption_of(headers):
 )
 def test_server_side_encryption(use, server, variables, expected):
     use(**variables)
-    sent = encryption_of(headers_of(server, "PUT"))
-    # The oldest botocore capitalizes booleans, for the `aws` command too.
-    assert {name: "true" if value == "True" else value for name, value in sent.items()} == expected
+    assert encryption_of(headers_of(server, "PUT")) == expected
     assert encryption_of(headers_of(server, "GET")) == {}
 
 
