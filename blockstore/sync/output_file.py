@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
 from blockstore.devices.sparse_file import read_spans
-from blockstore.portability import get_xattr, is_disk, list_xattrs, set_xattr
+from blockstore.portability import get_xattr, is_disk, list_xattrs, set_xattr, sync_file
 from blockstore.runtime.file_creation import StrPath
 from blockstore.sync.file_permissions import check_replaceable, inherit_permissions
 from blockstore.sync.local_target import PART_PREFIX
@@ -88,6 +88,8 @@ def stage_output(path: StrPath, *, force: bool = False, private: bool = False) -
         yield StagedOutput(temp_path, descriptor)
         if inherited:
             _inherit_attributes(descriptor, final_path, inherited)
+        if existing:  # A power failure must not leave less than the old content.
+            sync_file(descriptor)
         _rename(descriptor, temp_path, final_path)
     except OSError as error:
         if error.filename == temp_path:

@@ -273,3 +273,12 @@ def test_an_error_names_the_target(tmp_path):
     with pytest.raises(FileNotFoundError) as caught:
         write(tmp_path / "missing" / "file")
     assert caught.value.filename == str(tmp_path / "missing" / "file")
+
+
+def test_new_content_is_durable_before_it_replaces_the_old(old, monkeypatch):
+    synced = []
+    monkeypatch.setattr(
+        output_file, "sync_file", lambda fd: synced.append((os.pread(fd, 1 << 20, 0), old.read_bytes()))
+    )
+    write(old)
+    assert synced == [(CONTENT, OLD)]
