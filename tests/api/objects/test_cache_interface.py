@@ -177,11 +177,24 @@ def test_array_of_references_is_refused(blocking: blockstore.Store, tmp_path: Pa
 @pytest.mark.parametrize("mode", ["w", "wb"])
 def test_close_after_the_file_was_collected_raises(blocking: blockstore.Store, mode: str) -> None:
     bucket = blocking.create_bucket("results")
-    file = bucket.open("last", mode)
+    errors = []
+
+    class Owner:
+        def __del__(self) -> None:
+            try:
+                self.file.close()
+            except InvalidRequest as error:
+                errors.append(error)
+
+    file = bucket.open("last", mode)  # The collector finalizes the older object first.
     file.write("1" if mode == "w" else b"1")
-    file.__del__()  # The collector may do this before it calls the destructor of the file's owner.
-    with pytest.raises(InvalidRequest, match="was not written"):
-        file.close()
+    gc.collect()
+    owner = Owner()
+    gc.collect()
+    owner.file, owner.cycle = file, owner
+    del file, owner
+    gc.collect()
+    assert len(errors) == 1
     assert "last" not in bucket
 
 
