@@ -96,7 +96,16 @@ class OwnerServices(msgspec.Struct, frozen=True):
         )
 
     def disk_headroom(self, disk_class: str) -> tuple[DiskHeadroom, ...]:
-        """Return the space on the live disks of a class that accept new chunks.
+        """Return the space on the live disks of a class that accept new chunks."""
+        headroom, writable = self.headroom_by_disk(), self.live_disks() - self.full_disks()
+        return tuple(
+            headroom[disk.disk]
+            for disk in self.control.views.disks()
+            if disk.disk in writable and disk.disk_class == disk_class
+        )
+
+    def headroom_by_disk(self) -> dict[DiskId, DiskHeadroom]:
+        """Return the space on every disk.
 
         The figures are current for local disks and as last reported for remote ones. Garbage that this node
         has heard of counts as free.
@@ -110,15 +119,13 @@ class OwnerServices(msgspec.Struct, frozen=True):
             garbage.update(
                 {part.disk: part.reclaimable_bytes for part in report.space.owned} if report.space else ()
             )
-        writable = self.live_disks() - self.full_disks()
-        return tuple(
-            DiskHeadroom(
+        return {
+            disk.disk: DiskHeadroom(
                 disk.capacity,
                 local_free.get(disk.disk, disk.capacity - used.get(disk.disk, 0)) + garbage[disk.disk],
             )
             for disk in self.control.views.disks()
-            if disk.disk in writable and disk.disk_class == disk_class
-        )
+        }
 
     def reported_free_bytes(self) -> dict[DiskId, int]:
         """Return the free space of the disks of live nodes, as they last reported it."""
