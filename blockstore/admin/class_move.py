@@ -10,6 +10,7 @@ from blockstore.codec.messages import Status, VolumeView
 from blockstore.errors import NoSpace
 from blockstore.formatting import format_size
 from blockstore.placement.class_needs import add_disk_command, class_name
+from blockstore.placement.fit import count_fitting_bytes, find_live_bytes
 from blockstore.placement.policy import Policy
 
 _DISK_CODES = ("disk-missing", "disk-suspect", "disk-full")
@@ -24,15 +25,23 @@ def check_move_fits(status: Status, view: VolumeView, stats: Mapping[str, Any], 
     target = next((entry for entry in status.classes if entry.name == class_name(new.disk_class)), None)
     if target is None:
         return
-    n_bytes = int(stats["live_bytes"])
+    live = find_live_bytes(status)
+    members = [
+        (capacity, live[disk])
+        for node in status.nodes
+        for disk, capacity, _, _ in node.disks
+        if find_disk_class(node, disk) == target.name
+    ]
+    n_bytes = int(stats["live_bytes"]) - int(stats.get("overridden_bytes", 0))
     if (old.k, old.m) != (new.k, new.m):
         n_bytes -= int(stats.get("shared_with_clones_bytes", 0))
     needed_bytes = n_bytes * new.n // new.k
     if stats["bytes_of_former_policy"] or stats.get("kept_for_clones_chunks") or not new.disk_class:
         needed_bytes -= min(
-            target.used_bytes, int(stats["disk_bytes"]) + int(stats.get("open_disk_bytes", 0))
+            sum(live_bytes for _, live_bytes in members),
+            int(stats["disk_bytes"]) + int(stats.get("open_disk_bytes", 0)),
         )
-    free_bytes = max(0, target.capacity_bytes - target.used_bytes)
+    free_bytes = sum(count_fitting_bytes(capacity, live_bytes) for capacity, live_bytes in members)
     if needed_bytes > free_bytes:
         error = NoSpace(
             f"the disks of class {target.name} for {view.name}: it needs at least "

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal, get_args
 
@@ -17,6 +18,7 @@ from blockstore.errors import InvalidRequest, NotFound
 from blockstore.ids import DiskId
 from blockstore.placement.assumptions import Assumptions
 from blockstore.placement.class_needs import describe_domains, required_policies
+from blockstore.placement.fit import count_fitting_bytes, find_live_bytes
 from blockstore.placement.policy import Policy, describe_class
 
 Action = Literal["drain", "remove", "replace"]
@@ -61,7 +63,8 @@ def plan_node(status: Status, action: Action, node: int, successor: int = 0) -> 
                 "offline, start it. If it is paused or being drained, run `blockstore node keep "
                 f"{successor}`."
             )
-    receivers = _check_classes(status, leaving, remaining) if status.classes else remaining
+    live = find_live_bytes(status)
+    receivers = _check_classes(status, leaving, remaining, live) if status.classes else remaining
     for text in sorted({volume.policy for volume in status.volumes}):
         policy = Policy.parse(text)
         domains = {_domain_of(member, policy) for member in remaining}
@@ -71,13 +74,15 @@ def plan_node(status: Status, action: Action, node: int, successor: int = 0) -> 
                 f"Without node {node}, the cluster would have {domains_text}, but storage policy {text} "
                 f"needs {policy.n}. {_advise(leaving, 'Add a node with `blockstore cluster join` first.')}"
             )
-    n_bytes = sum(used for _, _, used, _ in leaving.disks)
-    free_bytes = sum(capacity - used for member in remaining for _, capacity, used, _ in member.disks)
-    if n_bytes > free_bytes:
+    live_bytes = sum(live[disk] for disk, _, _, _ in leaving.disks)
+    targets = [disk for member in remaining for disk in member.disks]
+    free_bytes = sum(count_fitting_bytes(capacity, live[disk]) for disk, capacity, _, _ in targets)
+    if live_bytes > free_bytes:
         raise InvalidRequest(
-            f"Node {node} stores {n_bytes:,} bytes, but the other nodes have only {free_bytes:,} bytes "
+            f"Node {node} stores {live_bytes:,} bytes, but the other nodes have only {free_bytes:,} bytes "
             "free. Add disks or delete data first."
         )
+    n_bytes = sum(used for _, _, used, _ in leaving.disks)  # Fragments move with their garbage.
     rate = status.repair_bytes_per_second or Assumptions().repair_bytes_per_second
     return NodePlan(
         action, node, successor, n_bytes, n_bytes / rate, len(receivers), _describe_safety(leaving),
@@ -85,7 +90,9 @@ def plan_node(status: Status, action: Action, node: int, successor: int = 0) -> 
     )  # fmt: skip
 
 
-def _check_classes(status: Status, leaving: NodeStatus, remaining: list[NodeStatus]) -> list[NodeStatus]:
+def _check_classes(
+    status: Status, leaving: NodeStatus, remaining: list[NodeStatus], live: Mapping[DiskId, int]
+) -> list[NodeStatus]:
     """Check failure domains and space in each class that is needed, and return the nodes that receive data.
 
     Raises:
@@ -98,9 +105,9 @@ def _check_classes(status: Status, leaving: NodeStatus, remaining: list[NodeStat
     advice = _advise(leaving, "Add such disks first.")
     for disk_class in affected:
         others = [
-            (member, disk, capacity - used)
+            (member, disk, count_fitting_bytes(capacity, live[disk]))
             for member in remaining
-            for disk, capacity, used, state in _disks_of_class(member, disk_class)
+            for disk, capacity, _, state in _disks_of_class(member, disk_class)
             if state in ("active", "suspect")
         ]
         scope = describe_class(disk_class)
@@ -118,7 +125,7 @@ def _check_classes(status: Status, leaving: NodeStatus, remaining: list[NodeStat
                     f"{describe_domains(policy, len(units), has_classes=True)}, but storage policy {policy} "
                     f"needs {policy.n}. {advice}"
                 )
-        n_bytes = sum(used for _, _, used, _ in _disks_of_class(leaving, disk_class))
+        n_bytes = sum(live[disk] for disk, _, _, _ in _disks_of_class(leaving, disk_class))
         if n_bytes > (free_bytes := sum(free for _, _, free in others)):
             raise InvalidRequest(
                 f"Node {leaving.node} stores {n_bytes:,} bytes on disks {scope}, but the other disks {scope} "

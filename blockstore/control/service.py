@@ -42,6 +42,7 @@ from blockstore.control.health.no_leader import VoterProbe
 from blockstore.control.health.observation import ClusterObservation, MachineInfo
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.health.slow_disks import eligible_owners, slow_disks
+from blockstore.control.health.space_usage import list_estimates
 from blockstore.control.heartbeats import HeartbeatExchange
 from blockstore.control.idleness import IdleState
 from blockstore.control.liveness import seconds_to_next_beat
@@ -57,6 +58,7 @@ from blockstore.control.transactions.credentials import JOIN, check_join_credent
 from blockstore.errors import BlockStoreError, NotLeader, Unavailable
 from blockstore.ids import DiskId, NodeId, RequestId, VolumeId
 from blockstore.metrics import Metric
+from blockstore.placement.fit import count_live_bytes
 from blockstore.runtime.interfaces import (
     Address,
     Bus,
@@ -354,6 +356,10 @@ class ControlPlane:
         """Return the used bytes of each disk on a live node."""
         reported = dict(usage for facts in self.heartbeats.all_reports() for usage in facts.used_bytes)
         return self.heartbeats.relay.used_bytes(self._clock.now()) | reported
+
+    def live_bytes(self) -> dict[DiskId, int]:
+        """Return `used_bytes` without the garbage that this node has heard of. The leader hears of all."""
+        return count_live_bytes(self.used_bytes().items(), list_estimates(self.heartbeats.all_reports()))
 
     def is_endangered(self) -> bool:
         """Return True if owners report under-replicated data that one more failure could destroy.

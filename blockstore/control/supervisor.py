@@ -65,6 +65,8 @@ class DiskReports(Protocol):
 
     def used_bytes(self) -> dict[DiskId, int]: ...
 
+    def live_bytes(self) -> dict[DiskId, int]: ...
+
     def full_disks(self) -> frozenset[DiskId]: ...
 
     def suspect_disks(self) -> frozenset[DiskId]: ...
@@ -103,7 +105,7 @@ class PolicyRaiser:
         healthy = reports.eligible_owners()
         avoided = {disk.disk for disk in views.disks() if disk.node not in healthy or disk.missing}
         return plan_raises(
-            views, reports.used_bytes(), avoided | reports.full_disks() | reports.suspect_disks()
+            views, reports.live_bytes(), avoided | reports.full_disks() | reports.suspect_disks()
         )
 
     async def _commit(self, planned: list[PolicyRaise]) -> None:

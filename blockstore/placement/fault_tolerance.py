@@ -10,11 +10,12 @@ from collections.abc import Hashable, Iterable, Mapping, Sequence
 
 import msgspec
 
+from blockstore import config
 from blockstore.codec.messages import FaultTolerance
 from blockstore.formatting import format_gib
 from blockstore.ids import DiskId, NodeId
-from blockstore.placement.assumptions import assumed_bytes
 from blockstore.placement.class_needs import required_policies
+from blockstore.placement.fit import count_fitting_bytes
 from blockstore.placement.policy import Policy, describe_class
 from blockstore.placement.topology import Topology
 
@@ -132,7 +133,7 @@ class HealingAssessment(msgspec.Struct, frozen=True):
 
 
 def heal_without_largest(
-    topology: Topology, used: Mapping[DiskId, int], policies: Iterable[Policy]
+    topology: Topology, live_bytes: Mapping[DiskId, int], policies: Iterable[Policy]
 ) -> HealingAssessment:
     """Check whether full redundancy could be restored after losing the node with the most data.
 
@@ -141,10 +142,12 @@ def heal_without_largest(
     """
     parts = required_policies(policy.text for policy in policies)
     if not any(topology.classes()) and not any(part.disk_class for part in parts):
-        return _heal_within_class(topology, used, parts)
+        return _heal_within_class(topology, live_bytes, parts)
     results = {
         disk_class: _heal_within_class(
-            topology.of_class(disk_class), used, [part for part in parts if part.disk_class == disk_class]
+            topology.of_class(disk_class),
+            live_bytes,
+            [part for part in parts if part.disk_class == disk_class],
         )
         for disk_class in sorted({"", *(part.disk_class for part in parts)})
     }
@@ -156,11 +159,11 @@ def heal_without_largest(
 
 
 def _heal_within_class(
-    topology: Topology, used: Mapping[DiskId, int], policies: Iterable[Policy]
+    topology: Topology, live_bytes: Mapping[DiskId, int], policies: Iterable[Policy]
 ) -> HealingAssessment:
     held: Counter[NodeId] = Counter()
     for disk in topology.disks:
-        held[disk.node] += used.get(disk.disk, 0)
+        held[disk.node] += live_bytes.get(disk.disk, 0)
     if len(held) < 2:
         return HealingAssessment(False, "No: there is only one node.")
     [(largest, lost)] = held.most_common(1)
@@ -174,7 +177,7 @@ def _heal_within_class(
                 f"{'is' if n_left == 1 else 'are'} {n_left}.",
             )
     free_bytes = sum(
-        max(0.0, assumed_bytes(disk.capacity) - used.get(disk.disk, 0))
+        count_fitting_bytes(disk.capacity, live_bytes.get(disk.disk, 0), config.DISK_NEARLY_FULL)
         for disk in rest.disks
         if disk.takes_data
     )

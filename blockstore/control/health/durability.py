@@ -14,11 +14,13 @@ from blockstore.codec.files.control_record import VolumeRecord
 from blockstore.codec.messages import Durability, FaultTolerance, Protection
 from blockstore.control.health.observation import ClusterObservation
 from blockstore.control.health.safety import DataSafety
+from blockstore.control.health.space_usage import assess_space
 from blockstore.control.state.group_table import topology_of
 from blockstore.control.state.views import Views
 from blockstore.placement.assumptions import Assumptions
 from blockstore.placement.durability import nines
 from blockstore.placement.fault_tolerance import fault_tolerance_of, heal_without_largest
+from blockstore.placement.fit import count_live_bytes
 from blockstore.placement.groups import Group
 from blockstore.placement.policy import Policy
 from blockstore.placement.target import burst_loss, forecast
@@ -39,8 +41,9 @@ def assess_durability(views: Views, observed: ClusterObservation, assumptions: A
         groups = () if record is None else record.groups
         protections += _protections(text, volumes, groups, topology, safety, nodes_in_zone, assumptions)
     live = Topology(disk for disk in topology.disks if disk.node in observed.live)
-    used = {disk: n_bytes for facts in observed.reports.values() for disk, n_bytes in facts.used_bytes}
-    healing = heal_without_largest(live, used, [Policy.parse(text) for text in sorted(by_policy)])
+    used = (usage for report in observed.reports.values() for usage in report.used_bytes)
+    live_bytes = count_live_bytes(used, assess_space(views, observed))
+    healing = heal_without_largest(live, live_bytes, [Policy.parse(text) for text in sorted(by_policy)])
     return Durability(
         tuple(protections), healing.is_possible, healing.sentence, tuple(asdict(assumptions).items())
     )

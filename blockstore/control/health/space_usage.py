@@ -7,16 +7,18 @@ disk. See docs/operating/space.md.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from blockstore.codec.feature_level import LEVEL_WITH_SPACE_USAGE
 from blockstore.codec.files.control_record import DiskRecord
 from blockstore.codec.messages import DiskUsage, OwnedSpace
 from blockstore.control.health.observation import ClusterObservation, report_of
+from blockstore.control.health.safety import NodeReport
 from blockstore.control.state.views import Views
 from blockstore.ids import DiskId
 from blockstore.metrics import Metric, gauge
 from blockstore.placement.class_needs import class_name
+from blockstore.placement.fit import count_live_bytes
 from blockstore.placement.reserves import unusable_bytes, usable_bytes
 
 
@@ -38,6 +40,17 @@ def assess_space(views: Views, observed: ClusterObservation) -> tuple[DiskUsage,
         _combine(disk, used.get(disk.disk, 0), owned[disk.disk], external[disk.disk], is_complete=is_complete)
         for disk in views.disks()
     )
+
+
+def list_estimates(reports: Iterable[NodeReport]) -> Iterator[OwnedSpace]:
+    """Yield the owners' estimates in the reports."""
+    return (part for report in reports if report.space for part in report.space.owned)
+
+
+def count_reported_live_bytes(reports: Collection[NodeReport]) -> dict[DiskId, int]:
+    """Return `count_live_bytes` for the disks in the reports."""
+    used = (usage for report in reports for usage in report.used_bytes)
+    return count_live_bytes(used, list_estimates(reports))
 
 
 def _find_external_bytes(disks: Sequence[DiskRecord], sizes: dict[DiskId, int]) -> dict[DiskId, int]:

@@ -33,6 +33,7 @@ from blockstore.control.state.group_table import (
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import Views, clone_key, policy_key, volume_key
 from blockstore.ids import DiskId, RequestId, VolumeId
+from blockstore.placement.fit import count_fitting_bytes
 from blockstore.placement.policy import Policy
 
 OPEN_CHUNKS = 2
@@ -90,23 +91,23 @@ def has_origin(volume: VolumeRecord, origin: int) -> bool:
     return volume.policy_origin == origin and not volume.target and volume.kind != DELETED
 
 
-def plan_raises(views: Views, used: Mapping[DiskId, int], avoided: Collection[DiskId]) -> list[PolicyRaise]:
+def plan_raises(views: Views, live: Mapping[DiskId, int], avoided: Collection[DiskId]) -> list[PolicyRaise]:
     """Return the raises that the running nodes can write and have space for.
 
-    `used` is the usage that live nodes report, and `avoided` lists the disks that should get no new data.
-    Nothing is raised while a disk that may hold data has not reported.
+    `live` has the live bytes on the disks of running nodes, and `avoided` lists the disks that should get no
+    new data. Nothing is raised while a disk that may hold data has not reported.
     """
     started = {node.node for node in views.nodes() if node.incarnation}
-    if any(disk.disk not in used for disk in views.disks() if disk.node in started and disk.state != "lost"):
+    if any(disk.disk not in live for disk in views.disks() if disk.node in started and disk.state != "lost"):
         return []
     volumes = find_below_default(views, POLICY_DEFAULT)
     clones = [clone for volume in volumes if (clone := views.clone(volume.volume)) is not None]
     n_flattening = sum(clone.flatten for clone in clones)
     raises = list[PolicyRaise]()
     for text in sorted({volume.policy for volume in volumes}):
-        n_bytes = _estimate_data_bytes(views, Policy.parse(text), used)
+        n_bytes = _estimate_data_bytes(views, Policy.parse(text), live)
         for policy in list_safer_policies(views, text):
-            space = _space_by_domain(views, policy, used, avoided)
+            space = _space_by_domain(views, policy, live, avoided)
             if _fits(space, policy, n_bytes * (1 + n_flattening)):
                 raises.append(
                     PolicyRaise(text, policy.text, _fits(space, policy, n_bytes * (1 + len(clones))))
@@ -131,7 +132,7 @@ def raise_default_policy(
     return draft.finish(request)
 
 
-def _estimate_data_bytes(views: Views, old: Policy, used: Mapping[DiskId, int]) -> int:
+def _estimate_data_bytes(views: Views, old: Policy, live: Mapping[DiskId, int]) -> int:
     """Return the size of one replica if all stored data had the policy `old`.
 
     The control plane does not know the sizes of volumes. The fullest failure domain is a second bound, which
@@ -139,20 +140,20 @@ def _estimate_data_bytes(views: Views, old: Policy, used: Mapping[DiskId, int]) 
     """
     by_domain = Counter[object]()
     for disk in topology_of(views).of_class("").disks:
-        by_domain[disk.unit(old.domain)] += used.get(disk.disk, 0)
+        by_domain[disk.unit(old.domain)] += live.get(disk.disk, 0)
     return max(1, by_domain.total() // old.n, *by_domain.values())
 
 
 def _space_by_domain(
-    views: Views, policy: Policy, used: Mapping[DiskId, int], avoided: Collection[DiskId]
+    views: Views, policy: Policy, live: Mapping[DiskId, int], avoided: Collection[DiskId]
 ) -> list[int]:
     """Return how many bytes the writable disks of each failure domain hold when they are nearly full."""
     space = Counter[object]()
     for disk in topology_of(views).of_class("").disks:
-        if disk.takes_data and disk.disk in used and disk.disk not in avoided:
-            nearly_full = int(disk.capacity * config.DISK_NEARLY_FULL)
+        if disk.takes_data and disk.disk in live and disk.disk not in avoided:
+            nearly_full = count_fitting_bytes(disk.capacity, 0, config.DISK_NEARLY_FULL)
             bytes_max = min(nearly_full, disk.capacity - OPEN_CHUNKS * config.CHUNK_BYTES_MAX)
-            space[disk.unit(policy.domain)] += bytes_max if used[disk.disk] < bytes_max else 0
+            space[disk.unit(policy.domain)] += bytes_max if live[disk.disk] < bytes_max else 0
     return list(space.values())
 
 

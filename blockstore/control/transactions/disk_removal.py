@@ -28,6 +28,7 @@ from blockstore.control.transactions.decommission import LOST, LOST_NODES_DIVISO
 from blockstore.errors import InvalidRequest
 from blockstore.formatting import format_count, format_size
 from blockstore.ids import DiskId, NodeId, RequestId, VolumeId
+from blockstore.placement.fit import count_fitting_bytes
 from blockstore.placement.policy import Domain, Policy, describe_class
 from blockstore.placement.topology import Topology, TopologyDisk
 
@@ -128,14 +129,21 @@ def check_not_last(views: Views, disk: DiskRecord, missing: Collection[DiskId]) 
 
 
 def check_drain_fits(
-    views: Views, disk: DiskId, contents: DiskContents, used_bytes: Mapping[DiskId, int]
+    views: Views,
+    disk: DiskId,
+    contents: DiskContents,
+    live_bytes: Mapping[DiskId, int],
+    garbage_bytes: int = 0,
 ) -> None:
     """Raise InvalidRequest unless the other disks can take a disk's fragments without becoming nearly full.
 
-    `used_bytes` lists the disks that can take fragments now. A chunk with a fragment in every failure domain
+    `live_bytes` lists the disks that can take fragments now. A chunk with a fragment in every failure domain
     can move only within this disk's domain. For other chunks, the free space of all disks counts, although
     some domains are closed to each of them. Other drains are assumed to need the same space. Only the disks
     of the class in which the fragments belong count.
+
+    `garbage_bytes` of the contents need no space. Their chunks are unknown, so each set of targets must be
+    able to take its fragments in full, or else all live bytes of the disk.
     """
     check_classes_remain(views, (disk,), f"disk {disk}")
     topology = topology_of(views)
@@ -156,16 +164,18 @@ def check_drain_fits(
             needs[targets] = needs.get(targets, 0) + n_bytes
             causes[targets] = cause
     room = {
-        entry.disk: max(0, int(config.DISK_NEARLY_FULL * entry.capacity) - used_bytes[entry.disk])
+        entry.disk: count_fitting_bytes(entry.capacity, live_bytes[entry.disk], config.DISK_NEARLY_FULL)
         for entry in rest.disks
-        if entry.disk in used_bytes
+        if entry.disk in live_bytes
     }
     draining = (other for other in views.disks_of(leaving.node) if other.is_removing and other.disk != disk)
     other_bytes = sum(
-        used_bytes.get(other.disk, 0) for other in draining if other.disk_class == leaving.disk_class
+        live_bytes.get(other.disk, 0) for other in draining if other.disk_class == leaving.disk_class
     )
+    own_bytes = max(0, sum(contents.values()) - garbage_bytes)
     for targets in sorted(needs, key=len):
-        needed_bytes = other_bytes + sum(n_bytes for subset, n_bytes in needs.items() if subset <= targets)
+        bound_bytes = sum(n_bytes for subset, n_bytes in needs.items() if subset <= targets)
+        needed_bytes = other_bytes + min(bound_bytes, own_bytes)
         room_bytes = sum(room.get(target, 0) for target in targets)
         if needed_bytes > room_bytes:
             raise InvalidRequest(

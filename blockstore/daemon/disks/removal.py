@@ -45,6 +45,7 @@ from blockstore.errors import BlockStoreError, Busy, InvalidRequest, NotFound, T
 from blockstore.ids import DiskId, NodeId, VolumeId
 from blockstore.node.disk.fragment import Fragment
 from blockstore.node.disk.fragment_store import FragmentStore
+from blockstore.placement.fit import count_live_bytes
 from blockstore.runtime.deadlines import Attempt
 from blockstore.runtime.interfaces import IncomingCall
 from blockstore.runtime.loop.slices import for_each_slice, run_sliced
@@ -201,14 +202,17 @@ class RemoveDiskService:
             control.event("disk-changed", text)
 
     async def _check_drain(self, record: DiskRecord, store: FragmentStore) -> None:
-        """Raise InvalidRequest if the node needs the disk, or if its fragments do not fit elsewhere."""
+        """Raise InvalidRequest if the node needs the disk, or if its live data does not fit elsewhere."""
         control = self._control
         check_not_last(control.views, record, self._disks.missing)
         contents = Counter[tuple[VolumeId, int]]()
         await run_sliced(for_each_slice(list(store.inventory.by_chunk.values()), partial(_count, contents)))
-        full = control.full_disks()
-        used_bytes = {disk: n_bytes for disk, n_bytes in control.used_bytes().items() if disk not in full}
-        check_drain_fits(control.views, record.disk, contents, used_bytes)
+        usages = (await control.fetch_health()).space  # In a large cluster, only the leader hears all owners.
+        used, full = control.used_bytes(), control.full_disks()
+        live = count_live_bytes(used.items(), usages)
+        garbage_bytes = used.get(record.disk, 0) - live.get(record.disk, 0)
+        writable = {disk: n_bytes for disk, n_bytes in live.items() if disk not in full}
+        check_drain_fits(control.views, record.disk, contents, writable, garbage_bytes)
 
     async def _assess(self, disk: DiskId) -> DiskLoss:
         """Ask the owners which volumes depend on the disk."""

@@ -114,11 +114,7 @@ class OwnerServices(msgspec.Struct, frozen=True):
         file_systems = {disk.disk: disk.file_system for disk in self.control.views.disks_of(self.me)}
         n_sharing = count_sharing(self.control.views, file_systems)
         local_free = {disk: free // n_sharing.get(disk, 1) for disk, free in local_free.items()}
-        garbage = Counter[DiskId]()
-        for report in self.control.heartbeats.all_reports():
-            garbage.update(
-                {part.disk: part.reclaimable_bytes for part in report.space.owned} if report.space else ()
-            )
+        garbage = Counter(used) - Counter(self.control.live_bytes())
         return {
             disk.disk: DiskHeadroom(
                 disk.capacity,

@@ -30,6 +30,7 @@ def state_stats(state: VolumeState) -> dict[str, int]:
         "kept_for_clones_bytes": retained_bytes,
         "foreign_chunks": len(state.chunks.foreign),
         "foreign_runs": sum(run.info.as_of > 0 for run in runs),
+        "overridden_bytes": state.overridden_bytes,
         "open_disk_bytes": sum(
             entry.committed * sum(map(bool, entry.placement.disks)) for _, entry in state.chunks.open_chunks()
         ),

@@ -62,10 +62,10 @@ class _Directories:
 
 
 class DiskCluster(SimCluster):
-    """Three nodes that run the daemon's disk services."""
+    """Nodes that run the daemon's disk services."""
 
-    def __init__(self, world: SimulatedWorld, nursery: trio.Nursery, n_disks: int) -> None:
-        super().__init__(world, nursery, 3, n_disks=n_disks)
+    def __init__(self, world: SimulatedWorld, nursery: trio.Nursery, n_disks: int, n_nodes: int = 3) -> None:
+        super().__init__(world, nursery, n_nodes, n_disks=n_disks)
         self.on_write: Callable[[SimNode, str], None] = lambda _, __: None
         self.locations = {
             location.disk: (sim_node, location.directory)
@@ -212,15 +212,16 @@ def run_disk_scenario(
     scenario: Callable[[DiskScenario], Awaitable[None]],
     *,
     seed: int = 1,
+    n_nodes: int = 3,
     n_disks: int = 2,
     policy: str = "replicated(3)",
     overrides: dict[str, int | float] | None = None,
 ) -> None:
-    """Run a scenario on three nodes whose bucket already holds some data."""
+    """Run a scenario on a cluster whose bucket already holds some data."""
 
     async def main() -> None:
         async with trio.open_nursery() as nursery:
-            cluster = DiskCluster(SimulatedWorld(seed), nursery, n_disks)
+            cluster = DiskCluster(SimulatedWorld(seed), nursery, n_disks, n_nodes)
             for sim_node in cluster.nodes:
                 cluster.start(sim_node)
             machine = cluster.new_client_machine()

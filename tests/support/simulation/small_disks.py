@@ -6,6 +6,7 @@ import trio
 
 from blockstore.ids import KiB, MiB
 from tests.support.simulation.bootstrap import DISK
+from tests.support.simulation.disk_changes import run_disk_scenario
 from tests.support.simulation.scenario import run
 from tests.support.simulator import disk_content
 
@@ -29,6 +30,20 @@ def run_scaled(policy, n_nodes, script, **settings):
     """Run a scenario with `SCALED`, on disks that allocate single pages."""
     with patch.object(disk_content, "ALLOCATION_BYTES", disk_content.PAGE_BYTES):
         run(policy, n_nodes, script, SCALED | settings)
+
+
+def run_scaled_node(sizes, script):
+    """Run a disk scenario with `SCALED`, on one node whose disks have these sizes."""
+
+    async def scenario(case):
+        for disk, size in zip(case.cluster.devices.values(), sizes, strict=True):
+            disk.capacity_bytes, disk.never_fills = size, False
+        case.cluster.restart(case.cluster.nodes[0], power=False)
+        await case.wait_for_status(lambda status: status.nodes[0].disks[0][1] <= sizes[0])
+        await script(case)
+
+    with patch.object(disk_content, "ALLOCATION_BYTES", disk_content.PAGE_BYTES):
+        run_disk_scenario(scenario, n_nodes=1, n_disks=len(sizes), policy="replicated(1)", overrides=SCALED)
 
 
 async def resize_disks(case, sizes):

@@ -23,8 +23,11 @@ class SteadyWorkload:
     async def create(self, disk_bytes=DISK_BYTES):
         n_nodes = len(self.case.cluster.nodes)
         await resize_disks(self.case, [disk_bytes] * n_nodes)
-        self.n_values_max = n_nodes * disk_bytes * self.policy.k // self.policy.n // self.value_bytes
-        policy = pin_stored_domain(self.policy.text, n_nodes)
+        await self.create_buckets(n_nodes * disk_bytes)
+
+    async def create_buckets(self, capacity_bytes):
+        self.n_values_max = capacity_bytes * self.policy.k // self.policy.n // self.value_bytes
+        policy = pin_stored_domain(self.policy.text, len(self.case.cluster.nodes))
         for number in range(4):
             self.buckets.append(await self.case.store.create_bucket(f"b{number}", policy=policy))
             self.starts.append({})

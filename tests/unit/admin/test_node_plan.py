@@ -64,7 +64,7 @@ class ObstacleCase:
         ),
         ObstacleCase(
             status(*(node(number, 190 * GiB) for number in (1, 2, 3)), node(4, 40 * GiB)),
-            "Node 4 .*42,949,672,960 .*32,212,254,720",
+            "Node 4 .*42,949,672,960 .*24,481,313,592",  # 30 GiB less the reserves of six disks.
         ),
         ObstacleCase(FOUR, "itself", successor=4),
         ObstacleCase(status(*map(node, (1, 2, 3, 4)), node(5, live=False)), "Node 5 .*offline", successor=5),

@@ -76,6 +76,13 @@ def test_copies_on_every_node_must_fit_on_the_same_node() -> None:
         check_drain_fits(views, 1, {(1, 3): 34 * GiB, (1, 2): 150 * GiB}, used)
 
 
+def test_garbage_is_not_credited_to_fragments_that_may_be_live() -> None:
+    views, live = make_views(), dict.fromkeys(range(1, 7), 50 * GiB)
+    check_drain_fits(views, 1, {(1, 3): 60 * GiB}, live, 26 * GiB)
+    with pytest.raises(InvalidRequest, match="same node"):
+        check_drain_fits(views, 1, {(1, 3): 40 * GiB, (1, 2): 20 * GiB}, live, 20 * GiB)
+
+
 def test_node_keeps_one_usable_disk() -> None:
     views = make_views()
     check_not_last(views, views.disk(1), ())

@@ -8,6 +8,7 @@ from blockstore.codec.files.control_record import POLICY_DEFAULT, POLICY_UNKNOWN
 from blockstore.control.health.checks.shared_machines import VOLUME_COMMANDS
 from blockstore.control.health.findings import Concern, Finding, HealthCode
 from blockstore.control.health.safety import NodeReport
+from blockstore.control.health.space_usage import count_reported_live_bytes
 from blockstore.control.state.default_policies import find_below_default, list_safer_policies, plan_raises
 from blockstore.control.state.views import Views
 from blockstore.errors import kind_words
@@ -28,9 +29,8 @@ def check_default_policies(views: Views, reports: Iterable[NodeReport]) -> Itera
     if not volumes:
         return
     reports = list(reports)
-    used = dict(usage for report in reports for usage in report.used_bytes)
     avoided = {disk for report in reports for disk in (*report.full, *report.suspect)}
-    due = {step.old for step in plan_raises(views, used, avoided)}
+    due = {step.old for step in plan_raises(views, count_reported_live_bytes(reports), avoided)}
     default = list_safer_policies(views, volumes[0].policy)[0]
     for volume in volumes:
         is_default = volume.policy_origin == POLICY_DEFAULT

@@ -13,6 +13,7 @@ from blockstore.control.health.findings import Concern, Finding, HealthCode
 from blockstore.control.health.observation import ClusterObservation, report_of
 from blockstore.control.state.views import Views
 from blockstore.formatting import format_size
+from blockstore.placement.fit import count_live_bytes
 from blockstore.placement.reserves import reserve_bytes
 
 DISK_FULL = HealthCode(
@@ -49,11 +50,11 @@ def check_free_space(
 ) -> Iterable[Finding]:
     """Yield a health finding for each full or nearly full disk of a live node. Garbage counts as free."""
     by_disk = {usage.disk: usage for usage in usages}
-    for node in sorted(observed.live):
-        report = report_of(observed, node)
-        for disk, allocated in report.used_bytes:
-            record, usage = views.disk(disk), by_disk.get(disk)
-            used = allocated - (usage.reclaimable_bytes if usage else 0)
+    reports = {node: report_of(observed, node) for node in sorted(observed.live)}
+    live = count_live_bytes((usage for report in reports.values() for usage in report.used_bytes), usages)
+    for node, report in reports.items():
+        for disk, _ in report.used_bytes:
+            record, usage, used = views.disk(disk), by_disk.get(disk), live[disk]
             if disk in report.full:
                 yield DISK_FULL.finding(
                     disk,
