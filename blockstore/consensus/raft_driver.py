@@ -2,6 +2,10 @@
 
 One task owns the core. Events are queued and wake that task, which passes them all to the core and persists
 the result with one sync while further events arrive.
+
+Snapshots are saved in a thread, one at a time, while the log continues. Neither the core nor the state
+machine learns of a snapshot before both copies are durable. A crash in between is harmless, because a
+snapshot holds only committed entries.
 """
 
 from __future__ import annotations
@@ -173,6 +177,7 @@ class RaftNode:
         self._fetch_snapshot, self._apply = fetch_snapshot, apply
         self._take_snapshot, self._install_snapshot = take_snapshot, install_snapshot
         self._on_leadership = on_leadership
+        self._disk = disk
         self._log = RaftLog(disk, rng)
         self._core: Raft | None = None
         self._wake = trio.Event()
@@ -191,7 +196,9 @@ class RaftNode:
         self._wants_fetch: tuple[NodeId, int] | None = None
         self._fetching = False
         self._fetch_timeouts = Backoff(FETCH_SECONDS, OPERATION_SECONDS)
-        self._fetched: RaftSnapshot | None = None
+        self._fetched: RaftSnapshot | None = None  # to be saved
+        self._is_saving_snapshot = False
+        self._installable: RaftSnapshot | None = None  # fetched and saved
         self._snapshot_index = 0
         self._bytes_since_snapshot = 0
         self._snapshot_bytes = 0
@@ -397,9 +404,9 @@ class RaftNode:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the member until it is canceled.
 
-        Cancellation is equivalent to a crash: everything that was promised is on disk. The task reports
-        `started` once the snapshot is installed. Later entries are applied as the node learns that they are
-        committed.
+        Cancellation is equivalent to a crash: everything that was promised is on disk. It waits for a
+        snapshot that is being saved. The task reports `started` once the snapshot is installed. Later entries
+        are applied as the node learns that they are committed.
 
         At startup this raises `NotAStore`, `UnknownFormat`, or `Corrupt` if damaged state cannot be fetched
         from other voters. Afterwards it raises `DiskFailed`, any error from `apply`, and `ControlLost` if the
@@ -481,9 +488,9 @@ class RaftNode:
             if self._clock.now() >= core.next_tick:
                 self._process_ready(core.tick(self._clock.now()))
             self._notice_leadership(core)
+            self._advance_snapshots(core, nursery)
             self._write(core)
-            self._take_snapshot_if_due(core)
-            if self._wants_fetch is not None and not self._fetching and not self._is_full:
+            if self._wants_fetch is not None and self._should_fetch(core, self._wants_fetch[1]):
                 self._fetching = True
                 nursery.start_soon(self._fetch, *self._wants_fetch)
             self._wants_fetch = None
@@ -623,12 +630,6 @@ class RaftNode:
         """Start the next write unless one is in progress."""
         if self._writing:
             return
-        if self._fetched is not None and self._hard_state is None and not self._entries:
-            try:
-                self._install(core, self._fetched)
-            except NoSpace:
-                self._wait_for_space("a snapshot")
-            self._fetched = None
         if self._reset_index is not None:
             next_index, self._reset_index = self._reset_index, None
             self._begin(partial(self._log.reset, next_index), None, None)
@@ -660,6 +661,40 @@ class RaftNode:
         self._wrote_at = self._clock.now()
         write(on_done)
 
+    # --- snapshots
+
+    def _advance_snapshots(self, core: Raft, nursery: trio.Nursery) -> None:
+        """Take the next step with a fetched snapshot, or else start saving a new one if it is due."""
+        if self._is_saving_snapshot:
+            return
+        # A fetched snapshot is saved only after its term, and must not reset the log under a pending write.
+        is_log_idle = not self._writing and self._hard_state is None and not self._entries
+        fetched = self._installable or self._fetched
+        if fetched is None:
+            if self._is_snapshot_due() and not self._is_full:
+                self._is_saving_snapshot = True
+                nursery.start_soon(self._save_and_compact, core)
+        elif not core.wants_snapshot(fetched.index, fetched.term):
+            self._fetched = self._installable = None  # The log may have caught up meanwhile.
+        elif is_log_idle and self._installable is not None:
+            self._installable = None
+            self._install(core, fetched)
+        elif is_log_idle:
+            self._fetched, self._is_saving_snapshot = None, True
+            nursery.start_soon(self._save_fetched, fetched)
+
+    async def _save_snapshot(self, snapshot: RaftSnapshot) -> bool:
+        """Write both copies in a thread. Return False if the disk is full."""
+        try:
+            await self._disk.offload(partial(self._log.save_snapshot, snapshot))
+        except NoSpace:
+            self._wait_for_space("a snapshot")
+            return False
+        finally:
+            self._is_saving_snapshot = False
+            self._wake.set()
+        return True
+
     def _build_snapshot(self) -> RaftSnapshot:
         """Return a snapshot of the state machine and membership at the applied index."""
         core = self._require_running()
@@ -669,27 +704,27 @@ class RaftNode:
             self.applied_index, term, core.membership.at(self.applied_index), self._take_snapshot()
         )
 
-    def _take_snapshot_if_due(self, core: Raft) -> None:
-        """Save a snapshot and compact the log if it has grown enough."""
+    @property
+    def _is_only_member(self) -> bool:
+        return self.voters | self.learners == {self.me}
+
+    def _is_snapshot_due(self) -> bool:
+        """Return True if the log has grown enough since the last snapshot."""
         n_entries = self.applied_index - self._snapshot_index
         is_due = n_entries >= RAFT_SNAPSHOT_ENTRIES or self._bytes_since_snapshot >= RAFT_SNAPSHOT_BYTES
         # Without members that might lag, a log larger than the state only costs space and startup time.
-        is_alone = self.voters | self.learners == {self.me}
-        is_due = is_due or (
-            is_alone and n_entries >= RAFT_SNAPSHOT_ENTRIES_ALONE + self._snapshot_bytes // BLOCK_BYTES
-        )
-        is_due = is_due or (self._log.is_low_on_space and n_entries >= RAFT_SNAPSHOT_ENTRIES_ALONE)
-        if not is_due or self._is_full:
+        n_entries_alone = RAFT_SNAPSHOT_ENTRIES_ALONE + self._snapshot_bytes // BLOCK_BYTES
+        is_due = is_due or (self._is_only_member and n_entries >= n_entries_alone)
+        return is_due or (self._log.is_low_on_space and n_entries >= RAFT_SNAPSHOT_ENTRIES_ALONE)
+
+    async def _save_and_compact(self, core: Raft) -> None:
+        """Save a snapshot of the applied state, and then compact the log."""
+        snapshot, covered_bytes = self._build_snapshot(), self._bytes_since_snapshot
+        if not await self._save_snapshot(snapshot):
             return
-        snapshot = self._build_snapshot()
-        try:
-            self._log.save_snapshot(snapshot)
-        except NoSpace:
-            self._wait_for_space("a snapshot")
-            return
-        self._snapshot_index, self._bytes_since_snapshot = snapshot.index, 0
-        self._snapshot_bytes = len(snapshot.data)
-        n_retained = 0 if is_alone or self._log.is_low_on_space else RAFT_TRAILING_ENTRIES
+        self._snapshot_index, self._snapshot_bytes = snapshot.index, len(snapshot.data)
+        self._bytes_since_snapshot -= covered_bytes
+        n_retained = 0 if self._is_only_member or self._log.is_low_on_space else RAFT_TRAILING_ENTRIES
         core.compact(max(core.log.base_index, snapshot.index - n_retained))
         self._drop_old_entries(core)
         log.info("raft_snapshot_saved node=%d index=%d bytes=%d", self.me, snapshot.index, len(snapshot.data))
@@ -701,6 +736,11 @@ class RaftNode:
         """
         if not core.doubt:
             self._log.drop_below(core.log.base_index + 1)
+
+    def _should_fetch(self, core: Raft, index: int) -> bool:
+        """Return True if an offered snapshot is needed and no earlier one is still being processed."""
+        is_busy = self._fetching or self._is_saving_snapshot or self._fetched or self._installable
+        return index > core.commit_index and not is_busy and not self._is_full
 
     async def _fetch(self, leader: NodeId, index: int) -> None:
         """Fetch the leader's snapshot for later installation; only log a failure."""
@@ -715,11 +755,13 @@ class RaftNode:
             self._fetching = False
         self._wake.set()
 
+    async def _save_fetched(self, snapshot: RaftSnapshot) -> None:
+        """Save a fetched snapshot for installation. On a full disk it is dropped, and fetched again later."""
+        if await self._save_snapshot(snapshot):
+            self._installable = snapshot
+
     def _install(self, core: Raft, snapshot: RaftSnapshot) -> None:
-        """Install a fetched snapshot, saving it first so that a crash leaves the old state or the new one."""
-        if not core.wants_snapshot(snapshot.index, snapshot.term):
-            return
-        self._log.save_snapshot(snapshot)
+        """Replace the state machine and the log with a durable snapshot from the leader."""
         ready, retained = core.snapshot_saved(
             snapshot.index, snapshot.term, snapshot.members, self._clock.now()
         )

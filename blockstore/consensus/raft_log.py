@@ -460,7 +460,8 @@ class RaftLog:
     def save_snapshot(self, snapshot: RaftSnapshot) -> None:
         """Write two copies of a snapshot, to survive bit rot.
 
-        This call blocks. It writes a few megabytes about every ten thousand entries.
+        This call blocks. It writes a few megabytes about every ten thousand entries. It touches only the
+        snapshot files, so one thread may run it while the log is being written.
         """
         content = encode_snapshot(snapshot)
         for name, other_copy in zip(SNAPSHOT_NAMES, reversed(SNAPSHOT_NAMES), strict=True):

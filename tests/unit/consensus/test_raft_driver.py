@@ -513,6 +513,14 @@ async def test_random_crashes_lose_no_acknowledged_command(
     monkeypatch.setattr(raft_log, "RAFT_SEGMENT_BYTES", 256 * KiB)
     rng = random.Random(seed)
     acknowledged: list[bytes] = []
+
+    async def offload_slowly(disk: SimDisk, work: Callable[[], None]) -> None:
+        await trio.sleep(rng.uniform(0.0, 0.3))
+        work()
+        await trio.sleep(rng.uniform(0.0, 0.3))
+
+    if seed % 2:
+        monkeypatch.setattr(SimDisk, "offload", offload_slowly)
     async with group_of(3) as group:
 
         async def client(name: bytes) -> None:
