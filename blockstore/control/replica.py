@@ -100,6 +100,7 @@ class Replica:
         self._members_lock = threading.Lock()  # held while the files are written
         self._newest_members = 0  # the revision in the files, guarded by that lock
         self._is_saving = False  # a thread writes the files
+        self._saving_ended = trio.Event()  # replaced for each such write
         self._saving_error: Exception | None = None
         self._watches = Watches()
         self._n_proposing = 0
@@ -172,17 +173,39 @@ class Replica:
         error, self._saving_error = self._saving_error, None
         if error is not None:
             self._on_saved(0, error)
-        if self.raft.is_alone and not self.raft.learners:
+        if self._may_block():
             self.save_members()
-        elif not self._is_saving and (members := self._find_unsaved_members()) is not None:
+        else:
+            self._submit_members()
 
-            def on_done(failure: Exception | None) -> None:
-                self._is_saving, self._saving_error = False, failure
-                if failure is None:
-                    self._on_saved(members.revision, None)
+    def _may_block(self) -> bool:
+        """Return True for a node that has neither peers nor keys to rotate, such as an embedded store."""
+        is_only_member = self.raft.is_alone and not self.raft.learners
+        return is_only_member and self.has_state and self.views.cluster().security != "tls"
 
-            self._is_saving = True
-            self._disk.submit_metadata_job(lambda: partial(on_done, self._write_members(members)))
+    async def wait_for_saved_members(self, deadline: float) -> bool:
+        """Save the current member records in a thread, and return True if they are durable in time."""
+        revision = self.state.revision
+        with trio.move_on_after(max(0.0, deadline - self._clock.now())):
+            while self._members_written < revision and self._saving_error is None and self.has_state:
+                self._submit_members()
+                if self._is_saving:
+                    await self._saving_ended.wait()
+        return self._members_written >= revision
+
+    def _submit_members(self) -> None:
+        """Start writing the files in a thread, unless they are current or being written."""
+        if self._is_saving or (members := self._find_unsaved_members()) is None:
+            return
+
+        def on_done(failure: Exception | None) -> None:
+            self._is_saving, self._saving_error = False, failure
+            if failure is None:
+                self._on_saved(members.revision, None)
+            self._saving_ended.set()
+
+        self._is_saving, self._saving_ended = True, trio.Event()
+        self._disk.submit_metadata_job(lambda: partial(on_done, self._write_members(members)))
 
     def _find_unsaved_members(self) -> ControlState | None:
         """Return a copy of the member records, unless the files are current."""
@@ -217,11 +240,6 @@ class Replica:
         elif not self._members_wait:
             log.warning("member_list_write_failed why=%s", error)
         self._members_wait = error is not None
-
-    @property
-    def has_saved_members(self) -> bool:
-        """True if the saved members are current."""
-        return self._members_written == self.state.revision
 
     # --- Raft callbacks
 

@@ -86,8 +86,12 @@ async def confirm_node_key(context: CallContext, call: IncomingCall, message: Co
         # The announcement of the start may still withdraw the key.
         raise Unavailable(f"Node {replica.me} is still starting.")
     await replica.catch_up(call.deadline)
-    next_key = replica.views.next_key(message.node)
-    replica.save_members()
-    if next_key is None or next_key.fingerprint != message.fingerprint or not replica.has_saved_members:
+
+    def is_registered() -> bool:
+        next_key = replica.views.next_key(message.node)
+        return next_key is not None and next_key.fingerprint == message.fingerprint
+
+    # The key may be withdrawn or replaced while the files are written.
+    if not (is_registered() and await replica.wait_for_saved_members(call.deadline) and is_registered()):
         raise Unavailable(f"Node {replica.me} has not saved the new key of node {message.node}.")
     return Ok(), ()
