@@ -52,6 +52,7 @@ _RECORD = struct.Struct("<IIQQQII20xI")
 _IDENTITY = struct.Struct("<QQ")
 _U32 = struct.Struct("<I")
 _CRC_AT = 124
+_GENERATION_AT = 36  # in a record
 
 assert _BODY.size == RECORD_BYTES - 4
 assert _RECORD.size == RECORD_BYTES
@@ -106,6 +107,15 @@ def record_offset(index: int) -> int:
 def n_records_in(n_bytes: int) -> int:
     """Return the number of records that a file of this length holds."""
     return (n_bytes - HEADER_BYTES) // RECORD_BYTES
+
+
+def find_end_of_generation(content: Buffer, generation: int) -> int:
+    """Return the index after the last record that names this generation, or 0. Checksums are not verified."""
+    view = memoryview(content)
+    for index in reversed(range(n_records_in(written_bytes(view)))):
+        if _U32.unpack_from(view, record_offset(index) + _GENERATION_AT)[0] == generation:
+            return index + 1
+    return 0
 
 
 def decode_fence_file(content: Buffer, disk: DiskId) -> FenceFile | None:

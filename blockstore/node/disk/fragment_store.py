@@ -224,13 +224,13 @@ class FragmentStore:
         self.allocator.shrink(list(self._fragments.values()))
 
     def replenish_reserve(self) -> None:
-        """Replenish the reserved slots that deletes need, if there is space. Call this periodically."""
+        """Restore the fence file and the reserved slots that deletes need. Call this periodically."""
+        self._fence_store.retry()
         self._slots.replenish_reserve()
 
     def retire(self, why: str = "it is being closed") -> None:
         """Reject all further writes, by default because the disk is about to be closed."""
-        fence_store = self._fence_store
-        fence_store.failed = fence_store.failed or disk_gone(self._disk.path, why)
+        self._fence_store.retire(disk_gone(self._disk.path, why))
 
     def stop_open_fragments(self) -> None:
         """Reject appends to all unsealed fragments until the next start. Their owners seal them."""
@@ -256,9 +256,10 @@ class FragmentStore:
     def record_first_use(self) -> None:
         """Store the first fences of a closed disk, which later reveal that all its slots were deleted.
 
-        This call blocks. It does nothing if the disk has had fences since it was opened.
+        This call blocks. It does nothing if the disk has had fences since it was opened, unless the close
+        interrupted a rewrite, for which the record of the last slot may have been waiting.
         """
-        if self._had_fences or not self._fragments:
+        if (self._had_fences or not self._fragments) and not self._fence_store.was_closed_early:
             return
         for chunk in self._fragments:
             self._fences.raise_to(chunk.volume, chunk.epoch)

@@ -52,6 +52,7 @@ class WatchedDisk(SimDisk):
 
     def __init__(self, state: DiskState | None = None, capacity_bytes: int = 1 << 40) -> None:
         super().__init__(Random(0), capacity_bytes=capacity_bytes)
+        self.queues_metadata_jobs = True
         self.on_step: Callable[[], None] | None = None
         self._last_pages: dict[int, bytes] = {}  # last frozen pages, reused so that each is hashed only once
         for name, file in state.files if state is not None else ():

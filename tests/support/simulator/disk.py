@@ -124,6 +124,8 @@ class SimDisk:
         self.is_out_of_space = False
         self.never_fills = False
         """Report the whole capacity as free, which saves summing thousands of files at every write."""
+        self.queues_metadata_jobs = False
+        """Queue blocking jobs like other operations, instead of running them in the caller."""
         self.n_files_max = 512
         self.has_short_slots = False
         self.n_steps = 0
@@ -448,7 +450,10 @@ class SimDisk:
         return self._path
 
     def submit_metadata_job(self, job: Callable[[], Callable[[], None]]) -> None:
-        job()()
+        if self.queues_metadata_jobs:
+            self.enqueue(lambda: job()())
+        else:
+            job()()
 
     async def offload(self, work: Callable[[], T]) -> T:
         """Run `work` inline, because the simulation has no threads."""

@@ -32,6 +32,7 @@ class DiskHarness:
 
     def __init__(self, seed: int = 0, capacity_bytes: int = GiB) -> None:
         self.disk = SimDisk(Random(seed), capacity_bytes=capacity_bytes)
+        self.disk.queues_metadata_jobs = True
         format_disk(self.disk, DISK, CLUSTER)
         self.events = list[tuple[str, str]]()
         self.outcomes = dict[object, object]()
