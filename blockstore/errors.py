@@ -500,6 +500,12 @@ class NoSpace(BlockStoreError, OSError):
         return f"No space left on {self.fields[0]}."
 
 
+NO_INODES_REMEDY = (
+    "The disk's file system has no free inodes (see `df -i`). Delete files of other programs there, or add a "
+    "disk."
+)
+
+
 class QuotaExceeded(NoSpace):
     """The write would exceed the quota of a bucket or file tree. The store itself may have free space.
 

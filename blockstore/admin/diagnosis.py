@@ -14,7 +14,7 @@ from typing import Literal
 from blockstore.admin.node_info import NodeVitals
 from blockstore.codec.feature_level import LEVEL
 from blockstore.codec.messages import Fact, Status
-from blockstore.errors import BlockStoreError
+from blockstore.errors import NO_INODES_REMEDY, BlockStoreError
 from blockstore.formatting import format_gib
 from blockstore.ids import KiB, MiB
 from blockstore.placement.reserves import reserve_bytes, unusable_bytes
@@ -70,6 +70,7 @@ class DiskDirectoryInfo:
     error: str = ""  # Why the directory could not be inspected.
     unreliable: str = ""  # The file system type and the guarantee it lacks, if it is unreliable.
     reclaimable_bytes: int | None = None  # The store's garbage on this file system, if it is known.
+    is_out_of_inodes: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,6 +197,10 @@ def check_disk_space(disk: DiskDirectoryInfo) -> DiagnosticFinding:
     hint = (
         " Some used space may be reclaimable: see `blockstore df`." if disk.reclaimable_bytes is None else ""
     )
+    if disk.is_out_of_inodes:
+        return DiagnosticFinding(
+            "free-space", "problem", f"{free}, but can create no files.", NO_INODES_REMEDY
+        )
     if available <= unusable_bytes(disk.total_bytes) or disk.free_bytes <= reserve_bytes(disk.total_bytes):
         step = (
             "Add disks, or delete data from the store or the file system. The store reserves the "

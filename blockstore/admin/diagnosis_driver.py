@@ -43,6 +43,7 @@ from blockstore.daemon.setup.embedded_directories import find_directories
 from blockstore.daemon.setup.node_directory import LOOPBACK, VERSION, NodeDirectory, NodeFile
 from blockstore.daemon.setup.shared_file_systems import read_machine_disks
 from blockstore.errors import BlockStoreError, InvalidRequest, PermissionDenied, StoreLocked
+from blockstore.runtime.disk.real_disk import lacks_inodes
 from blockstore.runtime.interfaces import host_port
 from blockstore.runtime.machine.encryption import read_encryption
 from blockstore.runtime.machine.file_system_id import read_file_system_id
@@ -244,7 +245,14 @@ def _inspect_disk(disk: Path) -> DiskDirectoryInfo:
         return DiskDirectoryInfo(str(disk), error=error.strerror or str(error))
     free_bytes, total_bytes = stats.f_bavail * stats.f_frsize, stats.f_blocks * stats.f_frsize
     direct, unreliable = _can_write_directly(disk / SUPERBLOCK), describe_unreliable(disk)
-    return DiskDirectoryInfo(str(disk), free_bytes, total_bytes, direct, unreliable=unreliable)
+    return DiskDirectoryInfo(
+        str(disk),
+        free_bytes,
+        total_bytes,
+        direct,
+        unreliable=unreliable,
+        is_out_of_inodes=lacks_inodes(stats),
+    )
 
 
 def _inspect_file_systems(directory: Path, node_file: NodeFile) -> list[DiskFileSystem]:

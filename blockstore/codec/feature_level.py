@@ -36,7 +36,7 @@ LEVELS: Final = {
         "warnings about the locks of backups; expiry that keeps null versions; forwarded appends; "
         "sync caches; companion keys in listings; previews of policies."
     ),
-    8: "Expiring snapshots before a recursive `rm`, also of file trees.",
+    8: "Expiring snapshots before a recursive `rm`, also of file trees; the space of snapshots and clones.",
 }
 
 LEVEL: Final = max(LEVELS)
@@ -84,6 +84,7 @@ LEVEL_WITH_RELAY: Final = 5
 LEVEL_WITH_REPLACEMENT: Final = 6
 """The feature level with `cluster join --replace`, and with audit events for changes of membership."""
 LEVEL_WITH_REQUESTED_VOLUMES: Final = 5
+LEVEL_WITH_RETENTION: Final = 8
 LEVEL_WITH_RIGHTS: Final = 4
 """The feature level that introduced the roles `edit` and `join` and bucket-restricted access keys."""
 LEVEL_WITH_RM_SNAPSHOTS: Final = 8

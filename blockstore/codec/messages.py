@@ -202,7 +202,7 @@ WireMessage = (
     | SealFragment
     | DeleteFragment | ListFragments | FragmentList | RepairFragment | FindFragments
     | Scrub | ScrubProgress | ConfirmDisk | CompareFragments | FragmentComparison | LocateFragment
-    | FragmentLocation | ExchangeSpace | SpaceStates
+    | FragmentLocation | ExchangeSpace | SpaceStates | FetchRetention | RetentionReport
     | VolumeCall | Put | Delete | WriteResponse | Lookup | Found | LookupMany | LookupManyResponse
     | ListKeys | KeyPage
     | SnapshotCreate | SnapshotDelete | SnapshotList | SnapshotRecord | SnapshotRecords | Grant | Granted

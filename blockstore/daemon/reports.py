@@ -48,6 +48,7 @@ def build_node_report(
     unheard = control.heartbeats.links().unheard
     all_damaged = damaged | dict(item for report in peer_reports for item in report.damaged)
     level, sizes = views.common_level(), tuple((disk, io.total_bytes) for disk, io in disk_set.ios.items())
+    without_inodes = tuple(disk for disk, io in disk_set.ios.items() if io.is_out_of_inodes)
     return NodeReport(
         used_bytes=tuple((disk, item.used_bytes) for disk, item in stats_by_disk.items()),
         suspect=own_suspect,
@@ -84,7 +85,7 @@ def build_node_report(
         connection_limit=backend.connections.find_reached_limit(now),
         unreachable=probes.unreachable,
         impaired=probes.impaired if level >= LEVEL_WITH_EVICTION else (),
-        space=host.report_space(sizes) if level >= LEVEL_WITH_SPACE_USAGE else None,
+        space=host.report_space(sizes, without_inodes) if level >= LEVEL_WITH_SPACE_USAGE else None,
     )
 
 

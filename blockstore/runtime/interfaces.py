@@ -612,6 +612,11 @@ class DiskIo(Protocol):
         ...
 
     @property
+    def is_out_of_inodes(self) -> bool:
+        """Whether the file system could create no further file at the last call of `free_bytes`."""
+        ...
+
+    @property
     def has_short_slots(self) -> bool:
         """Whether a new slot file ends with its allocated space, and `DiskFile.allocate` lengthens it."""
         ...

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace as replace_fields
 
+from blockstore.admin.retention import fetch_retention
 from blockstore.api.store_methods.base import StoreBase
 from blockstore.arguments.boundary import check_methods
 from blockstore.client.timeouts import TimeLimit, seconds
@@ -33,6 +34,7 @@ from blockstore.codec.messages import (
     MachineStatus,
     MuteFact,
     NodeView,
+    RetentionReport,
     Scrub,
     Status,
     UnmuteFact,
@@ -182,6 +184,15 @@ class AdministrationMethods(StoreBase):
         return await node_info.fetch_node_info(
             cluster, self._ready.wall, cluster.caller.now() + seconds(timeout), check_disks=check_disks
         )
+
+    async def retained_space(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> RetentionReport:
+        """Estimate which snapshots and clones would free the most space if they were deleted.
+
+        The nodes scan the indexes of the volumes that have changed. If that takes longer than `timeout`, the
+        report is incomplete and the scans continue. It is also incomplete, and empty, below feature level 8.
+        """
+        cluster = self._cluster
+        return await fetch_retention(cluster, self._ready.wall, cluster.caller.now() + seconds(timeout))
 
     async def check_machine_stop(self, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> MachineStatus:
         """Check whether all nodes of a machine can be stopped together now.

@@ -120,6 +120,56 @@ class OwnedSpace(WireStruct, frozen=True):
     bucket_bytes: int = 0  # The part of the live and retained bytes that belongs to buckets.
 
 
+@public("blockstore")
+class RetainedSpace(WireStruct, frozen=True):
+    """An estimate of the space that deleting some snapshots and clones of one volume would free.
+
+    Attributes:
+        volume: The volume's name. A deleted volume that clones still need is called `NAME#ID`.
+        disk_class: The class of its storage policy, or `"default"`.
+        freed_bytes: The freed space, including replicas and parity. It omits what the clones have written.
+        n_snapshots: The number of consecutive snapshots to delete.
+        first_snapshot: The oldest of them, or `""`.
+        last_snapshot: The newest of them, or `""`.
+        is_held: True if one of them is held.
+        n_clones: The number of clones to delete.
+        clones: The names of up to three of them.
+    """
+
+    volume: str
+    disk_class: str
+    freed_bytes: int
+    n_snapshots: int = 0
+    first_snapshot: str = ""
+    last_snapshot: str = ""
+    is_held: bool = False
+    n_clones: int = 0
+    clones: tuple[str, ...] = ()
+
+    @property
+    def n_deletions(self) -> int:
+        """The number of snapshots and clones to delete."""
+        return self.n_snapshots + self.n_clones
+
+
+@public("blockstore")
+class RetentionReport(WireStruct, frozen=True, tag=293):
+    """The snapshots and clones whose deletion would free the most space.
+
+    Attributes:
+        choices: For each disk class, up to five single snapshots or clones and five groups, the largest
+            first. A group can include the space of a smaller choice.
+        is_complete: False if some volumes have not been measured.
+    """
+
+    choices: tuple[RetainedSpace, ...]
+    is_complete: bool
+
+
+class FetchRetention(Request[RetentionReport], frozen=True, tag=292):
+    """A request to measure the snapshots and clones of the receiving node's volumes. Requires level 8."""
+
+
 class SpaceReport(WireStruct, frozen=True):
     """A node's contribution to `DiskUsage`."""
 
@@ -127,6 +177,10 @@ class SpaceReport(WireStruct, frozen=True):
     n_volumes: int = 0  # The number of volumes that `owned` covers.
     file_system_bytes: tuple[tuple[DiskId, int], ...] = ()  # For the node's own disks. 0 if unknown.
     is_slowed: bool = False  # Writes to its volumes have recently waited for reclaiming.
+    # The remaining fields are empty below level 8.
+    retained: tuple[RetainedSpace, ...] = ()  # The best deletions, while space is scarce.
+    without_inodes: tuple[DiskId, ...] = ()  # The node's disks whose file system cannot create files.
+    flatten_waits: tuple[tuple[VolumeId, int], ...] = ()  # Clones, and the bytes that flattening lacks.
 
 
 @public("blockstore")

@@ -126,6 +126,10 @@ class CopyOnWriteDisk:
         return False
 
     @property
+    def is_out_of_inodes(self) -> bool:
+        return False
+
+    @property
     def has_short_slots(self) -> bool:
         return False  # A new file is only in memory.
 

@@ -30,6 +30,7 @@ from typing import TypeVar
 import trio
 
 from blockstore.errors import (
+    NO_INODES_REMEDY,
     NO_SPACE,
     BlockStoreError,
     Busy,
@@ -116,6 +117,11 @@ async def inspect_real_disk(path: Path) -> AsyncGenerator[RealDisk]:
         disk.stop()
 
 
+def lacks_inodes(stats: os.statvfs_result) -> bool:
+    """Return True if the file system has no free inodes. One without a limit, such as btrfs, reports none."""
+    return stats.f_files > 0 and stats.f_favail == 0
+
+
 def translate_os_error(error: OSError, location: str) -> BlockStoreError:
     """Convert an OSError from I/O on an open store to the corresponding BlockStoreError."""
     if error.errno == errno.EFBIG:
@@ -135,6 +141,7 @@ class RealDisk:
 
     def __init__(self, directory: Path, token: trio.lowlevel.TrioToken) -> None:
         self.total_bytes = 0
+        self.is_out_of_inodes = False
         self.has_short_slots = False
         self._directory = directory.absolute()  # file paths are passed to other local processes
         self._path = str(self._directory)
@@ -238,6 +245,7 @@ class RealDisk:
             finally:
                 self.check_present()  # A bare mount point has the space of its parent.
         self.total_bytes = stats.f_blocks * stats.f_frsize
+        self.is_out_of_inodes = lacks_inodes(stats)
         return stats.f_bavail * stats.f_frsize
 
     @cached_property
@@ -435,6 +443,9 @@ class RealDisk:
         store_error = translate_os_error(error, f"{self._path} ({what})")
         if isinstance(store_error, NoSpace):
             self._no_space.record_failure()
+            with suppress(OSError):
+                if error.errno == errno.ENOSPC and lacks_inodes(os.statvfs(self._path)):
+                    store_error.with_remedy(NO_INODES_REMEDY)
         return store_error
 
     @contextmanager

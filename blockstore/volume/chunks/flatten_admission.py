@@ -33,9 +33,14 @@ class DiskHeadroom(msgspec.Struct, frozen=True):
     free: int
 
     @property
+    def kept_free(self) -> int:
+        """The bytes that flattening leaves free."""
+        return max(FREE_BYTES_MIN, int(self.capacity * FREE_SHARE_MIN))
+
+    @property
     def spare(self) -> int:
         """The bytes that flattening may use."""
-        return max(0, self.free - max(FREE_BYTES_MIN, int(self.capacity * FREE_SHARE_MIN)))
+        return max(0, self.free - self.kept_free)
 
 
 def has_space_to_flatten(disks: Iterable[DiskHeadroom], policy: Policy, n_bytes: int) -> bool:
@@ -48,11 +53,21 @@ def has_space_to_flatten(disks: Iterable[DiskHeadroom], policy: Policy, n_bytes:
     return len(spare) >= policy.min_write and sum(spare) * policy.k >= required_bytes * policy.n
 
 
+def count_missing_bytes(disks: Iterable[DiskHeadroom], policy: Policy, n_bytes: int) -> int:
+    """Return about how much space must become free before `n_bytes` can be copied."""
+    margins = sorted((disk.free - disk.kept_free for disk in disks), reverse=True)
+    available = sum(margins[: policy.n]) + sum(max(0, margin) for margin in margins[policy.n :])
+    shortfall = -sum(min(0, margin) for margin in margins[: policy.min_write])
+    return max(shortfall, (n_bytes + OPENED_BYTES) * policy.n // policy.k - available)
+
+
 class FlattenQueue:
     """A FIFO queue of clones that wait to be flattened. Every caller of `try_acquire` must call `release`."""
 
     def __init__(self) -> None:
         self._waiting: dict[VolumeId, None] = {}  # In order of arrival.
+        self.missing_bytes: dict[VolumeId, int] = {}
+        """The clones that wait for free space instead, and how much each lacks."""
 
     def try_acquire(self, volume: VolumeId) -> bool:
         """Enqueue the volume if necessary, and return True if it is first in the queue."""

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Protocol
 
 import msgspec
 
 from blockstore.chunk.client import ChunkReader, NodeTable
+from blockstore.codec.messages import RetainedSpace
 from blockstore.control.capacities import count_sharing
 from blockstore.control.health.impairments import evicted_disks
+from blockstore.control.health.retention_advice import advise_deletions, has_snapshots
 from blockstore.control.service import ControlPlane
 from blockstore.errors import BlockStoreError
 from blockstore.ids import ChunkId, DiskId, NodeId, VolumeId
@@ -74,6 +76,10 @@ class OwnerServices(msgspec.Struct, frozen=True):
     may_be_mounted: Callable[[VolumeId], bool]
     flatten_queue: FlattenQueue = msgspec.field(default_factory=FlattenQueue)
     """The queue of this node's clones that wait to be flattened."""
+    retained: dict[VolumeId, tuple[RetainedSpace, ...]] = msgspec.field(
+        default_factory=dict[VolumeId, tuple[RetainedSpace, ...]]
+    )
+    """What the snapshots and clones of each volume kept when it was last scanned."""
     parity_pace: ParityPace = msgspec.field(default_factory=ParityPace)
     is_embedded: bool = False
     """Whether the node is an embedded store, whose disks cannot return while it is open."""
@@ -147,6 +153,17 @@ class OwnerServices(msgspec.Struct, frozen=True):
     def unhealthy_disks(self) -> frozenset[DiskId]:
         """Return the suspect and slow disks, which are avoided if there are enough others."""
         return self.suspect_disks() | self.slow_disks()
+
+    def lacks_inodes(self) -> bool:
+        """Return True if all full disks are full because their file systems have no free inodes."""
+        spaces = filter(None, (report.space for report in self.control.heartbeats.all_reports()))
+        affected = {disk for space in spaces for disk in space.without_inodes}
+        return bool(affected) and self.full_disks() <= affected
+
+    def advise_own_deletions(self, volume: VolumeId, snapshots: Container[str]) -> str:
+        """Return which of the volume's `snapshots` and clones would free the most space, or ""."""
+        choices = self.retained.get(volume, ())
+        return advise_deletions(choice for choice in choices if has_snapshots(choice, snapshots))
 
     def full_disks(self) -> frozenset[DiskId]:
         """Return the disks that accept only the writes needed to delete data."""

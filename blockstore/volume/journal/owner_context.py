@@ -10,7 +10,7 @@ from blockstore.codec.files.control_record import VolumeRecord
 from blockstore.codec.files.journal_record import JournalRecord
 from blockstore.codec.files.run_file import Result
 from blockstore.config import CHUNK_BYTES_MAX
-from blockstore.errors import Busy, NoSpace
+from blockstore.errors import NO_INODES_REMEDY, Busy, NoSpace
 from blockstore.ids import MiB, RequestId
 from blockstore.placement.policy import Policy
 from blockstore.volume.chunks.deletion_queue import FragmentDeletionQueue
@@ -73,6 +73,10 @@ class OwnerContext(msgspec.Struct, frozen=True):
     def no_space(self) -> NoSpace:
         """Build the `NoSpace` error for the volume's storage policy."""
         error = NoSpace(f"the disks available to storage policy {self.record.policy}")
+        if self.services.lacks_inodes():
+            return error.with_remedy(NO_INODES_REMEDY)
+        if advice := self.services.advise_own_deletions(self.record.volume, self.state.snapshots):
+            error.with_remedy(f"{advice} `blockstore df` shows what else uses the space.")
         states = self.services.space.pressure.states.values()
         if missing := max((find_missing_room(state, CHUNK_BYTES_MAX) for state in states), default=0):
             error.with_remedy(

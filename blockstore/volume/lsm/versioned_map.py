@@ -478,15 +478,25 @@ class VersionedMap:
 
         The second result is the next start key, which is empty at the end. May raise `BlocksMissing`.
         """
-        keys: list[bytes] = []
+        states, rest = self.states_with_history(start, n_keys, is_weighted=False)
+        return [key for key, _ in states], rest
+
+    def states_with_history(
+        self, start: bytes, n_keys: int, *, is_weighted: bool = True
+    ) -> tuple[list[tuple[bytes, KeyState]], bytes]:
+        """Return the keys of `with_history` and their states, or fewer if large states count by weight.
+
+        A state may be outdated, but only if no snapshot sees any of its older versions.
+        """
+        states: list[tuple[bytes, KeyState]] = []
         n_seen = 0
         for key, state in self._scan(start, self._runs, lambda run, block: not run.has_history(block)):
             if n_seen >= n_keys:
-                return keys, key
-            n_seen += 1 if state is not None else SKIPPED_WEIGHT
+                return states, key
+            n_seen += SKIPPED_WEIGHT if state is None else _weight_of(state) if is_weighted else 1
             if state is not None and state[1]:
-                keys.append(key)
-        return keys, b""
+                states.append((key, state))
+        return states, b""
 
     def _scan(
         self, start: bytes, runs: Sequence[SortedRun], passes: SkipPredicate | None = None

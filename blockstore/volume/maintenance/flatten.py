@@ -32,7 +32,7 @@ from blockstore.errors import BlockStoreError, TransactionConflict
 from blockstore.ids import ChunkId
 from blockstore.runtime.cycles import weak_callback
 from blockstore.runtime.loop.slices import for_each_slice, run_sliced
-from blockstore.volume.chunks.flatten_admission import has_space_to_flatten
+from blockstore.volume.chunks.flatten_admission import count_missing_bytes, has_space_to_flatten
 from blockstore.volume.journal.checkpoint_driver import Checkpointer
 from blockstore.volume.journal.control_record import wait_for_catch_up
 from blockstore.volume.journal.owner_context import OwnerContext
@@ -92,15 +92,20 @@ class CloneFlattener:
 
     async def run(self) -> None:
         """Poll until cancelled, and flatten the volume whenever that is due."""
-        while True:
-            await trio.sleep(POLL_SECONDS)
-            if self._should_flatten() and not await self._try_turn():
-                await trio.sleep(RETRY_SECONDS)
+        try:
+            while True:
+                await trio.sleep(POLL_SECONDS)
+                if self._should_flatten() and not await self._try_turn():
+                    await trio.sleep(RETRY_SECONDS)
+        finally:
+            self._services.flatten_queue.missing_bytes.pop(self._volume, None)
 
     async def _try_turn(self) -> bool:
         """Wait for a turn and flatten the clone. Return False if work remains."""
+        missing_bytes = self._services.flatten_queue.missing_bytes
         try:
             await self._measure()
+            missing_bytes.pop(self._volume, None)
             if not self._shared_bytes:
                 return await self._take_turn()  # With nothing to copy, there is no need to queue.
             while self._has_space(self._shared_bytes):
@@ -110,6 +115,8 @@ class CloneFlattener:
                 self._waits_for = "turn"
                 await trio.sleep(TURN_POLL_SECONDS)
             self._waits_for = "room"
+            disks = self._services.disk_headroom(self._policy.disk_class)
+            missing_bytes[self._volume] = count_missing_bytes(disks, self._policy, self._shared_bytes)
             return False
         except BlockStoreError as error:
             log.warning("flatten_failed volume=%d why=%s", self._volume, error)

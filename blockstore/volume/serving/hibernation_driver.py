@@ -8,7 +8,7 @@ repairs. A request wakes its volume immediately (`service.py`).
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from itertools import chain
 
@@ -16,16 +16,20 @@ import trio
 
 from blockstore.codec.feature_level import LEVEL_WITH_REBALANCING_STATUS
 from blockstore.codec.messages import RepairFacts
+from blockstore.errors import Busy
 from blockstore.ids import DiskId, NodeId, VolumeId
 from blockstore.placement.balance import is_uneven
 from blockstore.placement.fault_tolerance import DiskLocations
+from blockstore.runtime.interfaces import IncomingCall
 from blockstore.runtime.loop.slices import Sliced, run_sliced
+from blockstore.runtime.task_failures import accepts_tasks
 from blockstore.volume.chunks.fault_tolerance import ChunkHealth, FaultToleranceCache, ToleranceGroups
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.maintenance.repair import BALANCE_SECONDS, find_disk_loads
 from blockstore.volume.serving.activity import Phase
 from blockstore.volume.serving.hibernation import NEVER, Alarms, HibernationSummary, VolumeReport
 from blockstore.volume.serving.pacing import PacedQueue
+from blockstore.volume.serving.retention_driver import RetentionScanner
 from blockstore.volume.serving.service import VolumeService
 from blockstore.volume.serving.space_survey import SpaceSurvey
 from blockstore.volume.serving.stats import quota_percents
@@ -68,6 +72,7 @@ class HibernationManager:
         self._balance_at = float("-inf")
         self._utilizations: dict[DiskId, float] = {}  # At the last check of the balance.
         self._survey, self._is_surveying = SpaceSurvey(), False
+        self.retention = RetentionScanner(self._services)
         self._nursery: trio.Nursery | None = None
 
     @property
@@ -89,6 +94,7 @@ class HibernationManager:
             is_bucket=service.record.kind == "bucket",
             is_hibernating=phase is Phase.HIBERNATING,
         )
+        self.retention.on_phase(service.record, service.state, is_hibernating=phase is Phase.HIBERNATING)
         if phase is Phase.HIBERNATING:
             self._on_hibernating(volume, service)
         else:
@@ -130,6 +136,7 @@ class HibernationManager:
         """Forget a volume whose owner has stopped."""
         self._volumes.pop(volume, None)
         self._survey.remove(volume)
+        self.retention.remove(volume)
         self._active.pop(volume, None)
         self._forget_hibernation(volume)
         self._outdated.discard(volume)
@@ -152,8 +159,10 @@ class HibernationManager:
             self._nursery = nursery
             nursery.start_soon(self._run_inspections)
             nursery.start_soon(self._run_wakes)
+            nursery.start_soon(self.retention.run)
             while True:
                 self._queue_inspections()
+                self.retention.poll()
                 await trio.sleep(HIBERNATION_CHECK_SECONDS)
 
     def _queue_inspections(self) -> None:
@@ -309,6 +318,13 @@ class HibernationManager:
         """Return the volumes that are near their quota, with the used percentage of bytes and objects."""
         reports = self._reports()
         return tuple((volume, *report.near_quota) for volume, report in reports if any(report.near_quota))
+
+    def measure_retention(self, call: IncomingCall, count_takeovers: Callable[[], int]) -> None:
+        """Respond to `FetchRetention` in the background."""
+        if accepts_tasks(self._nursery):
+            self.retention.take(call, self._nursery, count_takeovers)
+        else:
+            call.fail(Busy("this node is starting or stopping"))
 
     def update_survey(self) -> SpaceSurvey:
         """Update and return the survey. Work beyond one slice continues in the background."""

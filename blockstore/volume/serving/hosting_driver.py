@@ -18,11 +18,21 @@ import msgspec
 import trio
 
 from blockstore import config
+from blockstore.codec.feature_level import LEVEL_WITH_RETENTION
 from blockstore.codec.files.control_record import VolumeRecord, encode_record
-from blockstore.codec.messages import AcceptLoss, Compare, Ok, RepairFacts, SpaceReport, VolumeCall
+from blockstore.codec.messages import (
+    AcceptLoss,
+    Compare,
+    FetchRetention,
+    Ok,
+    RepairFacts,
+    SpaceReport,
+    VolumeCall,
+)
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.assignment import OwnerChange, move_transaction, plan_handover
 from blockstore.control.health.impairments import evicted_nodes
+from blockstore.control.health.report_limits import REPORTED_VOLUMES_MAX
 from blockstore.control.state.audit_trail import credential_of
 from blockstore.control.state.views import volume_key
 from blockstore.control.transactions.deleted_parents import is_deleted_parent
@@ -193,12 +203,17 @@ class VolumeHost:
         """Return the repair statistics of the volumes that have fragments to rebuild or move."""
         return self._hibernation.repairs()
 
-    def report_space(self, file_system_bytes: tuple[tuple[DiskId, int], ...]) -> SpaceReport:
+    def report_space(
+        self, file_system_bytes: tuple[tuple[DiskId, int], ...], without_inodes: tuple[DiskId, ...]
+    ) -> SpaceReport:
         """Return the latest estimate of what the volumes keep on each disk."""
         survey = self._hibernation.update_survey()
-        return SpaceReport(
-            survey.totals(), survey.n_measured, file_system_bytes, self._services.space.is_slowed
-        )
+        services = self._services
+        basics = survey.totals(), survey.n_measured, file_system_bytes, services.space.is_slowed
+        if services.control.views.common_level() < LEVEL_WITH_RETENTION:
+            return SpaceReport(*basics)
+        flatten_waits = tuple(islice(services.flatten_queue.missing_bytes.items(), REPORTED_VOLUMES_MAX))
+        return SpaceReport(*basics, self._hibernation.retention.advice, without_inodes, flatten_waits)
 
     def metrics(self) -> Iterator[Metric]:
         """Yield the Prometheus metrics of the volumes that this node owns."""
@@ -240,6 +255,10 @@ class VolumeHost:
         """
         message = call.message
         if not isinstance(message, VolumeCall):
+            if isinstance(message, FetchRetention):
+                call.payload.release()
+                self._hibernation.measure_retention(call, self._count_takeovers)
+                return True
             return False
         owned = self._owned.get(message.volume)
         if self._new_write_refusal is not None and self.find_service(message.volume) is None:

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Any
 
 import click
 
 import blockstore
 from blockstore.admin.usable_space import find_usable_space, list_classes
+from blockstore.codec.feature_level import LEVEL_WITH_RETENTION
+from blockstore.control.health.checks.space import DISK_OUT_OF_INODES
+from blockstore.control.health.retention_advice import describe_choice
+from blockstore.errors import DeadlineExceeded, Unavailable
 from blockstore.formatting import format_size
 from blockstore_cli.output import format_table, print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
@@ -23,6 +28,7 @@ USES = {
     "external_bytes": "Other programs",
 }
 """The fields of `DiskUsage` that add up to the size of the file system, and their labels."""
+MEASURE_SECONDS = 10.0
 
 
 @click.command("df", cls=StoreCommand, epilog=example("blockstore df"))
@@ -33,10 +39,14 @@ def df() -> None:
     each storage policy in use, after redundancy. Policies of the same class share that space.
 
     A third table estimates where the space went: to live data, snapshots and clones, reclaimable garbage,
-    overhead, reserves and other programs.
+    overhead, reserves and other programs. A fourth lists the snapshots and clones whose deletion would free
+    the most.
     """
     with settings().open() as store:
         status = store.status()
+        retention = blockstore.RetentionReport((), is_complete=False)
+        with suppress(DeadlineExceeded, Unavailable):  # The other tables are useful without it.
+            retention = store.retained_space(timeout=MEASURE_SECONDS)
     if settings().read_only:
         print_notice("With --read-only, disk sizes and free space may be placeholders. Use the system's df.")
     classes = list_classes(status)
@@ -53,7 +63,18 @@ def df() -> None:
     ]
     usages = [_sum_usage(status.space, entry.name) for entry in classes] if status.space else []
     tables.append(_format_usage(usages))
-    report = {"classes": classes_report(classes), "policies": policies, "estimated_usage": usages}
+    if (status.level or 0) >= LEVEL_WITH_RETENTION:
+        tables += _format_retention(retention)
+    without_inodes = [fact for fact in status.facts if fact.code == DISK_OUT_OF_INODES.name]
+    tables += [f"{fact.what} {fact.meaning}" for fact in without_inodes]
+    report = {
+        "classes": classes_report(classes),
+        "policies": policies,
+        "estimated_usage": usages,
+        "retained": [_report_choice(choice) for choice in retention.choices],
+        "retained_complete": retention.is_complete,
+        "disks_without_inodes": [int(fact.subject) for fact in without_inodes],
+    }
     print_result(report, "\n\n".join(tables))
 
 
@@ -78,6 +99,28 @@ def _format_usage(usages: Sequence[dict[str, Any]]) -> str:
     if not all(usage["complete"] for usage in usages):
         lines.append("Some volumes have not been measured yet. Their data counts as overhead.")
     return "\n".join(lines)
+
+
+def _format_retention(retention: blockstore.RetentionReport) -> Iterator[str]:
+    if retention.choices:
+        rows = [(format_size(choice.freed_bytes), describe_choice(choice)) for choice in retention.choices]
+        yield format_table(("FREED", "BY DELETING"), rows, right="FREED")
+    if not retention.is_complete:
+        yield "Some snapshots and clones have not been measured yet."
+
+
+def _report_choice(choice: blockstore.RetainedSpace) -> dict[str, Any]:
+    return {
+        "volume": choice.volume,
+        "class": choice.disk_class,
+        "freed_bytes": choice.freed_bytes,
+        "snapshots": choice.n_snapshots,
+        "first_snapshot": choice.first_snapshot,
+        "last_snapshot": choice.last_snapshot,
+        "held": choice.is_held,
+        "clones": choice.n_clones,
+        "clone_names": list(choice.clones),
+    }
 
 
 def classes_report(classes: Sequence[blockstore.ClassStatus]) -> list[dict[str, Any]]:

@@ -13,7 +13,10 @@ from blockstore_cli.volumes.kinds import Volume
 
 POLL_SECONDS = 0.5
 WAIT_MESSAGES = {
-    "room": "is waiting for free space. Flattening will start automatically when there is enough",
+    "room": (
+        "is waiting for free space. Flattening will start automatically when there is enough. "
+        "`blockstore cluster status` shows how much is missing and what would free it"
+    ),
     "turn": "is waiting for another clone to finish flattening",
 }
 CLONES_SHOWN_MAX = 5

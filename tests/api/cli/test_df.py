@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 
 import pytest
@@ -53,9 +54,27 @@ def test_reopened_store_shows_what_snapshots_keep(tmp_path: Path, capsys: pytest
         bucket.snapshot("before")
         bucket.delete_many(["b", "c"])
     assert main.run(["df", "--json", "--store", str(tmp_path / "store")]) == 0
-    [usage] = json.loads(capsys.readouterr().out)["estimated_usage"]
+    report = json.loads(capsys.readouterr().out)
+    [usage], [choice] = report["estimated_usage"], report["retained"]
     assert [round(usage[f"{use}_bytes"] / 2**20) for use in ("live", "retained", "reclaimable")] == [3, 2, 1]
     assert usage["complete"]
+    assert (choice["volume"], choice["first_snapshot"], choice["freed_bytes"]) == (
+        "photos",
+        "before",
+        2 << 20,
+    )
+    assert report["retained_complete"]
+
+
+@pytest.mark.parametrize(("n_inodes", "is_exhausted"), [(1_000, True), (0, False)], ids=["ext4", "btrfs"])
+def test_disk_without_inodes_says_so(tmp_path, monkeypatch, capsys, n_inodes, is_exhausted):
+    blockstore.open(tmp_path / "store").close()
+    stats = os.statvfs(tmp_path)
+    monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((*stats[:5], n_inodes, 0, 0, *stats[8:])))
+    assert main.run(["df", "--json", "--store", str(tmp_path / "store")]) == 0
+    assert json.loads(capsys.readouterr().out)["disks_without_inodes"] == [1] * is_exhausted
+    main.run(["doctor", "--store", str(tmp_path / "store")])
+    assert ("can create no files" in capsys.readouterr().out) == is_exhausted
 
 
 def test_read_only_store_warns_of_its_placeholders(tmp_path, capsys):

@@ -121,7 +121,7 @@ class SimDisk:
         """Fail every sync and every access by name. Open files stay readable."""
         self.was_found_gone = False
         """Keep failing after a remount, until the disk is opened again."""
-        self.is_out_of_space = False
+        self.is_out_of_space = self.is_out_of_inodes = False
         self.never_fills = False
         """Report the whole capacity as free, which saves summing thousands of files at every write."""
         self.queues_metadata_jobs = False

@@ -31,7 +31,7 @@ EVERYBODY = """
     Ping FetchVitals FetchView ListVolumes ListSchedules FetchStatus FetchDurability FetchEvents ReadFragments
     LocateFragment Lookup LookupMany ListKeys ListChanges KeyHistory SnapshotList VolumeInfo ExplainChunks
     FetchExpiry FetchMirrors FetchRole FetchSite FetchMirrorSettings
-    FetchUsage CheckQuota FetchSetting FetchMarks
+    FetchUsage CheckQuota FetchSetting FetchMarks FetchRetention
     Watch AwaitCaches FetchBucketSettings ListArchives ListVersions FindVersions
 """
 CLIENTS = "FetchAccessKey FetchAdmission FetchAuditTrail FetchDeleteLogging PreviewPolicy"

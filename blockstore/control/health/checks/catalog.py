@@ -105,6 +105,7 @@ def run_checks(
     )
     yield from space.check_free_space(views, observed, usages)
     yield from space.check_slowed_writes(observed)
+    yield from limit_findings(space.check_flatten_waits(views, observed))
     near_quota = (entry for node in sorted(observed.live) for entry in report_of(observed, node).near_quota)
     yield from limit_findings(quotas.check_quotas(views, near_quota))
     yield from redundancy.check_single_copy(views, parity)

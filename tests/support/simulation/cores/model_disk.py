@@ -93,7 +93,7 @@ class ModelDisk:
         self.worker: DiskHost | None = None
         self.slowness = 1.0
         self.is_full = False
-        self.is_out_of_space = False
+        self.is_out_of_space = self.is_out_of_inodes = False
         self.file_system = ""
         self.total_bytes = 0
         self.n_files_max = 512

@@ -1,0 +1,30 @@
+"""Asking all nodes what the snapshots and clones of their volumes keep."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from blockstore.admin.node_info import query_all_nodes
+from blockstore.client.cluster import ClusterSession
+from blockstore.codec.feature_level import LEVEL_WITH_RETENTION
+from blockstore.codec.messages import FetchRetention, RetentionReport
+from blockstore.config import ATTEMPT_SECONDS
+from blockstore.control.health.retention_advice import CHOICES_MAX, choose_largest
+
+RETENTION_RETRY_SECONDS = 0.1
+
+
+async def fetch_retention(
+    cluster: ClusterSession, wall: Callable[[], float], deadline: float
+) -> RetentionReport:
+    """Combine the reports of all live nodes. Shortly before the deadline, return an incomplete one."""
+    view = await cluster.retry(lambda: cluster.fetch_view("", deadline), deadline)
+    if view.level < LEVEL_WITH_RETENTION:
+        return RetentionReport((), is_complete=False)
+    while True:
+        responses, silent = await query_all_nodes(cluster, FetchRetention(), deadline, wall)
+        is_measured = all(report.is_complete for report, _ in responses)
+        if is_measured or cluster.caller.now() + ATTEMPT_SECONDS >= deadline:
+            choices = (choice for report, _ in responses for choice in report.choices)
+            return RetentionReport(choose_largest(choices, CHOICES_MAX), is_measured and not silent)
+        await cluster.caller.sleep(RETENTION_RETRY_SECONDS)
