@@ -18,18 +18,8 @@ from blockstore.codec.messages import SpaceOffer, SpaceState
 from blockstore.config import CHUNK_BYTES_MAX
 from blockstore.ids import NodeId
 from blockstore.node.disk.allocation import LARGE_STEP_BYTES
+from blockstore.placement.reclaim_timers import TIMERS
 from blockstore.placement.reserves import band_bytes, workspace_bytes
-
-OFFER_SECONDS = 8.0
-"""How long the offer and the lease of a silent node last."""
-OFFER_GRACE_SECONDS = 3.0
-"""How long owners have to make an offer after the disk became short, or after the last one was withdrawn."""
-CONTENDER_SECONDS = 1.0
-"""How long a silent node counts as waiting for the lease or for headroom."""
-REPAIR_DEMAND_SECONDS = 15.0
-"""How long writers leave space for a repair that was refused. Its owner retries several times meanwhile."""
-TURN_SECONDS = 10.0
-"""While repairs keep being refused, they take turns with writers. A rebuild can last for hours."""
 
 
 class SpaceUse(Enum):
@@ -69,28 +59,28 @@ class WorkspaceArbiter:
         was_short = self.is_short
         self.is_short = space.headroom < band_bytes(space.capacity) + (2 + was_short) * CHUNK_BYTES_MAX
         if self.is_short and not was_short:
-            self._grace_until = now + OFFER_GRACE_SECONDS
+            self._grace_until = now + TIMERS.offer_grace
 
     def on_offer(self, node: NodeId, offer: SpaceOffer, now: float) -> None:
         """Replace a node's offer, and lease the workspace to it if that is free and its pass is the best."""
-        previous = self._recent(now, OFFER_SECONDS).get(node)
+        previous = self._recent(now, TIMERS.offer).get(node)
         if previous is not None and previous.can_reclaim:
-            self._grace_until = now + OFFER_GRACE_SECONDS
+            self._grace_until = now + TIMERS.offer_grace
         running = self.find_pass(now)
         if running is None or (self._holder == node and running.lease != offer.lease):
             self._holder = None
         self._offers[node] = offer, now
         if self._holder is None and offer.lease:
-            contenders = self._recent(now, CONTENDER_SECONDS).values()
+            contenders = self._recent(now, TIMERS.contender).values()
             if not any(other.lease and other.cost < offer.cost for other in contenders):
                 self._holder = node
 
     def find_pass(self, now: float) -> SpaceOffer | None:
         """Return the offer that holds the lease."""
-        return None if self._holder is None else self._recent(now, OFFER_SECONDS).get(self._holder)
+        return None if self._holder is None else self._recent(now, TIMERS.offer).get(self._holder)
 
     def expects_reclaiming(self, now: float) -> bool:
-        offers = self._recent(now, OFFER_SECONDS).values()
+        offers = self._recent(now, TIMERS.offer).values()
         return now < self._grace_until or any(offer.can_reclaim for offer in offers)
 
     def is_full(self, space: MeasuredSpace, now: float) -> bool:
@@ -106,7 +96,7 @@ class WorkspaceArbiter:
         if use is SpaceUse.REPAIR:
             if now >= self._demand_until:
                 self._demand_since = now
-            self._demand_until = now + REPAIR_DEMAND_SECONDS
+            self._demand_until = now + TIMERS.repair_demand
         return Verdict.ALLOWED if use is SpaceUse.OWNER else Verdict.LATER
 
     def state_for(self, node: NodeId, space: MeasuredSpace, now: float) -> SpaceState:
@@ -114,10 +104,10 @@ class WorkspaceArbiter:
         offer, headroom, is_expected = self._offers[node][0], space.headroom, self.expects_reclaiming(now)
         if is_expected and now < self._demand_until and not self._is_writers_turn(now):
             headroom -= CHUNK_BYTES_MAX
-        n_writers = sum(other.is_writing for other in self._recent(now, CONTENDER_SECONDS).values())
+        n_writers = sum(other.is_writing for other in self._recent(now, TIMERS.contender).values())
         is_full = self.is_full(space, now)
         if is_full:  # New chunks still avoid the disk, but a write that needs it waits.
-            is_expected |= any(other.can_rebalance for other in self._recent(now, OFFER_SECONDS).values())
+            is_expected |= any(other.can_rebalance for other in self._recent(now, TIMERS.offer).values())
         return SpaceState(
             offer.disk,
             allowance_bytes=-(-headroom // max(1, n_writers)),
@@ -132,8 +122,8 @@ class WorkspaceArbiter:
     def _is_writers_turn(self, now: float) -> bool:
         return (
             now < self._demand_until
-            and (now - self._demand_since) // TURN_SECONDS % 2 == 1
-            and any(offer.is_writing for offer in self._recent(now, CONTENDER_SECONDS).values())
+            and (now - self._demand_since) // TIMERS.turn % 2 == 1
+            and any(offer.is_writing for offer in self._recent(now, TIMERS.contender).values())
         )
 
     def _recent(self, now: float, seconds: float) -> dict[NodeId, SpaceOffer]:

@@ -17,13 +17,8 @@ import msgspec
 from blockstore.codec.messages import SpaceOffer, SpaceState
 from blockstore.config import CHUNK_BYTES_MAX
 from blockstore.ids import DiskId, VolumeId
+from blockstore.placement.reclaim_timers import TIMERS
 from blockstore.volume.chunks.victims import ReclaimPlan
-
-STATE_FRESH_SECONDS = 0.25
-"""A write waits for the next exchange if the last response is this much older than the write."""
-TAKEOVER_DELAY_SECONDS = 1.0
-"""Takeovers count as an offer after this time. Each offer postpones the refusals of a full store."""
-PENDING_SECONDS_MAX = 60.0
 
 WriteKey = tuple[VolumeId, Hashable]
 
@@ -44,7 +39,7 @@ def find_overtaken(
 
 
 class PendingWork:
-    """Work that may free space. Writes wait for it until it has not advanced for `PENDING_SECONDS_MAX`."""
+    """Work that may free space. Writes wait for it until it has not advanced for `TIMERS.pending_max`."""
 
     def __init__(self, delay_seconds: float = 0.0) -> None:
         self.advanced_at = -math.inf
@@ -53,7 +48,7 @@ class PendingWork:
 
     def observe(self, now: float, *, is_pending: bool) -> None:
         since = self._since = min(self._since, now) if is_pending else math.inf
-        until = max(since, self.advanced_at) + PENDING_SECONDS_MAX
+        until = max(since, self.advanced_at) + TIMERS.pending_max
         self.is_awaited = since + self._delay_seconds <= now < until
 
 
@@ -78,7 +73,7 @@ class SpacePressure:
         self.states: dict[DiskId, SpaceState] = {}
         self.current: ReclaimPass | None = None
         """The pass that runs or waits for its leases."""
-        self.takeovers = PendingWork(TAKEOVER_DELAY_SECONDS)
+        self.takeovers = PendingWork(TIMERS.takeover_delay)
         """Volumes that are being taken over may have garbage, but cannot make plans yet."""
         self._rebalancing = PendingWork()
         self._movable = frozenset[DiskId]()
@@ -111,7 +106,7 @@ class SpacePressure:
         state = self.states.get(disk)
         if state is None:
             return disk not in self._heard_at
-        if self._heard_at[disk] < since - STATE_FRESH_SECONDS:
+        if self._heard_at[disk] < since - TIMERS.state_fresh:
             return True
         if state.is_full != (disk in full):
             return True  # Placement and refusals follow the heartbeats, which will agree shortly.

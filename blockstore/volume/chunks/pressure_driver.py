@@ -18,10 +18,10 @@ from blockstore.codec.messages import ExchangeSpace, SpaceOffer, SpaceState, Spa
 from blockstore.config import STALL_SECONDS_MAX
 from blockstore.errors import BlockStoreError, Busy
 from blockstore.ids import DiskId, MiB, NodeId, VolumeId
+from blockstore.placement.reclaim_timers import TIMERS
 from blockstore.runtime.deadlines import Attempt
 from blockstore.runtime.interfaces import Address, Clock, Network, RpcResponse
 from blockstore.volume.chunks.pressure import (
-    STATE_FRESH_SECONDS,
     SpaceNeed,
     SpacePressure,
     WriteKey,
@@ -29,18 +29,9 @@ from blockstore.volume.chunks.pressure import (
 )
 from blockstore.volume.chunks.victims import ReclaimPlan
 
-URGENT_EXCHANGE_SECONDS = 0.02
-"""The interval between exchanges while writes wait or a pass runs. It grows beyond four nodes."""
-IDLE_EXCHANGE_SECONDS = 1.0
-EXCHANGE_SECONDS_MAX = 4.0
-REPLAN_SECONDS = 0.5
 VOLUMES_PER_STEP = 32
 WAITING_WRITES_MAX, WAITING_PAYLOAD_BYTES_MAX = 4_000, 32 * MiB
 """The bytes are half of what a server accepts from one connection, so deletes still arrive."""
-WRITE_WAIT_SECONDS_MAX = 10.0
-"""A write is answered with `Busy` after this time, because its client may have given up."""
-SLOWED_SECONDS = 10.0
-"""How long the status reports that a write has waited for reclaiming."""
 
 OnAdmitted = Callable[[BlockStoreError | None], None]
 
@@ -165,7 +156,7 @@ class SpaceCoordinator:
             on_admitted(reclaiming_error())
             return True
         if need.is_refused:
-            self._plan_at = min(self._plan_at, now + URGENT_EXCHANGE_SECONDS)
+            self._plan_at = min(self._plan_at, now + TIMERS.urgent_exchange)
         if not self._waiting:
             self._changed.set()
         self._waiting[key] = _WaitingWrite(find_need, on_admitted, now, payload_bytes, changed)
@@ -181,7 +172,7 @@ class SpaceCoordinator:
     @property
     def is_slowed(self) -> bool:
         """Whether writes have recently waited for reclaiming, and not just for a disk's response."""
-        return abs(self._clock.wall() - self._slowed_wall) < SLOWED_SECONDS
+        return abs(self._clock.wall() - self._slowed_wall) < TIMERS.slowed
 
     def is_holding(self, key: WriteKey) -> bool:
         return key in self._waiting
@@ -196,7 +187,7 @@ class SpaceCoordinator:
 
     def _note_writing(self) -> float:
         now = self._clock.now()
-        if now - self._written_at > STATE_FRESH_SECONDS:
+        if now - self._written_at > TIMERS.state_fresh:
             self._changed.set()
         self._written_at = now
         return now
@@ -207,7 +198,7 @@ class SpaceCoordinator:
             if self.pressure.try_admit(write.find_need(write.since), write.since, full):
                 self.overtake(key, write.changed)
                 self._end_wait(key, None)
-            elif now - write.since > WRITE_WAIT_SECONDS_MAX:
+            elif now - write.since > TIMERS.write_wait_max:
                 self._end_wait(key, reclaiming_error())
         states = self.pressure.states.values()
         if self._waiting and any(state.allowance_bytes <= 0 and state.expects_reclaiming for state in states):
@@ -235,7 +226,7 @@ class SpaceCoordinator:
 
     async def _plan(self) -> None:
         began, plans = self._clock.now(), list[ReclaimPlan]()
-        self._plan_at = began + REPLAN_SECONDS
+        self._plan_at = began + TIMERS.replan
         self.pressure.takeovers.observe(began, is_pending=self._count_takeovers() > 0)
         for n_asked, volume in enumerate(list(self._volumes), 1):
             if volume in self._volumes:
@@ -278,16 +269,16 @@ class SpaceCoordinator:
     def _exchange(self) -> float:
         """Send the exchanges that are due, and return the interval between them."""
         now, pressure = self._clock.now(), self.pressure
-        is_writing = bool(self._waiting) or now - self._written_at <= STATE_FRESH_SECONDS
+        is_writing = bool(self._waiting) or now - self._written_at <= TIMERS.state_fresh
         by_address: dict[Address, list[SpaceOffer]] = {}
         for disk in sorted(pressure.short):
             if (address := self._nodes.address_of_disk(disk)) is None:
                 pressure.on_response((disk,), (), now)
             else:
                 by_address.setdefault(address, []).append(pressure.offer_for(disk, is_writing=is_writing))
-        interval = STATE_FRESH_SECONDS / 2 if is_writing else IDLE_EXCHANGE_SECONDS
+        interval = TIMERS.state_fresh / 2 if is_writing else TIMERS.idle_exchange
         if self._waiting or pressure.current:
-            interval = URGENT_EXCHANGE_SECONDS * max(1, len(by_address) / 4)
+            interval = TIMERS.urgent_exchange * max(1, len(by_address) / 4)
         self._peers = {address: self._peers.get(address) or _PeerExchange() for address in by_address}
         for address, offers in by_address.items():
             peer = self._peers[address]
@@ -297,7 +288,7 @@ class SpaceCoordinator:
             )
             if not peer.is_in_flight and (is_due or _terms_of(offers) != _terms_of(peer.offers)):
                 peer.offers, peer.sent_at, peer.is_in_flight = tuple(offers), now, True
-                attempt = Attempt(now, math.inf, EXCHANGE_SECONDS_MAX, EXCHANGE_SECONDS_MAX)
+                attempt = Attempt(now, math.inf, TIMERS.exchange_max, TIMERS.exchange_max)
                 message = ExchangeSpace(self._me, peer.offers)
                 self._network.channel(address).post(message, (), attempt, partial(self._on_response, peer))
         return interval

@@ -19,6 +19,7 @@ from blockstore.chunk.client import DataWriter
 from blockstore.codec.messages import Placement, SpaceState
 from blockstore.errors import BlockStoreError
 from blockstore.ids import ChunkId, DiskId
+from blockstore.placement.reclaim_timers import TIMERS
 from blockstore.runtime.loop.slices import for_each_slice, run_sliced
 from blockstore.volume.chunks.entry import DATA, JOURNAL, OPEN, PACKED
 from blockstore.volume.chunks.open_groups import groups_for_new_chunk
@@ -42,13 +43,8 @@ from blockstore.volume.maintenance.tasks import VolumeMaintenance
 log = logging.getLogger("blockstore.volume")
 
 SHORTLIST_CHUNKS, SHORTLIST_CHUNKS_PER_GROUP_MIN = 512, 8
-RANKING_SECONDS_PER_CHUNK = 5e-5
-"""The minimum pause between two rankings of a chunk table, which is about 20 times their duration."""
-RANKING_SECONDS_MAX = 30.0
-FAILED_VICTIM_SECONDS = 60.0
-"""How long a chunk is skipped after a pass could not reclaim it, for example because it is unreadable."""
-FAILED_PASSES_MAX, FAILED_PASSES_SECONDS = 8, 10.0
-"""After this many failures in a row, no offer is made for this long, so that no write waits forever."""
+FAILED_PASSES_MAX = 8
+"""After this many failures in a row, the volume pauses its offers."""
 
 
 class ReclaimingHost(Protocol):
@@ -136,8 +132,8 @@ class VolumeReclaimer:
         """Put the best victims of each placement on the shortlist."""
         now, is_awake = self._services.clock.now(), self._host.is_awake
         basis, age = (short, self._context.state.sequence, is_awake), now - self._ranked_at
-        is_outdated = is_awake or basis != self._ranked_for or age > RANKING_SECONDS_MAX
-        if not is_outdated or age < RANKING_SECONDS_PER_CHUNK * (len(self._table) - SHORTLIST_CHUNKS):
+        is_outdated = is_awake or basis != self._ranked_for or age > TIMERS.ranking_max
+        if not is_outdated or age < TIMERS.ranking_per_chunk * (len(self._table) - SHORTLIST_CHUNKS):
             return
         self._ranked_for, self._ranked_at = basis, now
         self._skipped_until = {chunk: until for chunk, until in self._skipped_until.items() if until > now}
@@ -236,10 +232,10 @@ class VolumeReclaimer:
         """Skip the victims of a finished pass that still need the same step."""
         now, remaining = self._services.clock.now(), self._find_victims(list(plan.chunks)).values()
         failed = [victim.chunk for victims in remaining for victim in victims if victim.step is plan.step]
-        self._skipped_until |= dict.fromkeys(failed, now + FAILED_VICTIM_SECONDS)
+        self._skipped_until |= dict.fromkeys(failed, now + TIMERS.failed_victim)
         self._n_failures = self._n_failures + 1 if len(failed) == len(plan.chunks) else 0
         if self._n_failures == FAILED_PASSES_MAX:
-            self._n_failures, self._paused_until = 0, now + FAILED_PASSES_SECONDS
+            self._n_failures, self._paused_until = 0, now + TIMERS.failed_passes
 
     def _new_packer(self) -> ValuePacker:
         this = weakref.proxy(self)  # Reference counting must free a stopped owner.

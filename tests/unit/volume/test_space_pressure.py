@@ -7,8 +7,9 @@ import pytest
 
 from blockstore.codec.messages import Placement, SpaceOffer, SpaceState
 from blockstore.ids import ChunkId, GiB, MiB
-from blockstore.node.disk.workspace import OFFER_SECONDS, MeasuredSpace, SpaceUse, Verdict, WorkspaceArbiter
+from blockstore.node.disk.workspace import MeasuredSpace, SpaceUse, Verdict, WorkspaceArbiter
 from blockstore.placement.policy import Policy
+from blockstore.placement.reclaim_timers import TIMERS, derive_timers
 from blockstore.placement.reserves import workspace_bytes
 from blockstore.volume.chunks.entry import DATA, ChunkEntry
 from blockstore.volume.chunks.pressure import SpaceNeed, SpacePressure, find_overtaken
@@ -65,10 +66,8 @@ def test_only_owners_use_the_workspace_and_only_while_reclaiming():
         Verdict.LATER,
     ]
     assert not arbiter.is_full(NO_HEADROOM, 1)
-    assert {arbiter.judge(20 * MiB, use, NO_HEADROOM, OFFER_SECONDS) for use in SpaceUse} == {
-        Verdict.NO_SPACE
-    }
-    assert arbiter.is_full(NO_HEADROOM, OFFER_SECONDS)
+    assert {arbiter.judge(20 * MiB, use, NO_HEADROOM, TIMERS.offer) for use in SpaceUse} == {Verdict.NO_SPACE}
+    assert arbiter.is_full(NO_HEADROOM, TIMERS.offer)
 
 
 def test_refused_repair_gets_the_reclaimed_space_before_writers():
@@ -103,7 +102,7 @@ def test_writers_and_a_long_rebuild_both_advance(reclaimed_mib_per_second):
 def test_lease_of_a_silent_node_expires():
     arbiter, first, second = WorkspaceArbiter(), SpaceOffer(1, lease=1, cost=0.9), SpaceOffer(1, lease=2)
     arbiter.on_offer(1, first, 0)
-    for now, holder in ((2, first), (OFFER_SECONDS, second)):
+    for now, holder in ((2, first), (TIMERS.offer, second)):
         arbiter.on_offer(2, second, now)
         assert arbiter.find_pass(now) == holder
 
@@ -237,3 +236,9 @@ def test_passes_neither_deadlock_nor_overdraw_a_disk(seed):
         model.now += 0.0005
         assert model.now < 20
         model.rng.choice([model.write, model.reclaim, *[model.exchange] * 6])(model.rng.randrange(4))
+
+
+@pytest.mark.parametrize(("beat", "patience"), [(4.0, 10.0), (1.0, 2.0)])
+def test_timers_out_of_order_are_refused(beat, patience):
+    with pytest.raises(AssertionError):
+        derive_timers(beat, patience)
