@@ -40,18 +40,18 @@ class _FallbackHandler(logging.Handler):
         return True
 
 
-def _is_cleanup_at_exit(record: logging.LogRecord) -> bool:
-    """Return True if the record reports a disk's directory that disappeared while the program was exiting.
+def describe_disk_event(*, is_disk_gone: bool) -> dict[str, bool]:
+    """Return the `extra` of a disk event's record, which may reach its handlers only during the exit.
 
-    An exit handler deletes a `TemporaryDirectory` before the store closes. Writes still fail with an error.
+    An exit handler deletes a `TemporaryDirectory` before the store closes, which deserves no warning. Writes
+    still fail with an error.
     """
-    if any(not thread.daemon and thread.is_alive() for thread in threading.enumerate()):
-        return False
-    return bool(getattr(record, "is_disk_gone", False))
+    is_exiting = is_disk_gone and all(each.daemon or not each.is_alive() for each in threading.enumerate())
+    return {"is_cleanup_at_exit": is_exiting}
 
 
 def _is_important(record: logging.LogRecord) -> bool:
-    if _is_cleanup_at_exit(record):
+    if getattr(record, "is_cleanup_at_exit", False):
         return False
     return (
         record.levelno >= logging.ERROR

@@ -58,6 +58,7 @@ from blockstore.daemon.backends import AuthCallbacks, NodeBackend, NodeBus
 from blockstore.daemon.disks.attachment import DiskAttachment
 from blockstore.daemon.disks.disk_set import DiskSet, is_gone, why_not_disk
 from blockstore.daemon.disks.write_check import WriteCheck
+from blockstore.daemon.embedded_logging import describe_disk_event
 from blockstore.daemon.generations import NodeGenerations
 from blockstore.daemon.metrics_endpoint import MetricsEndpoint
 from blockstore.daemon.peer_refresh import PeerRefresher
@@ -589,7 +590,7 @@ class StorageNode:
             and code == "disk-failed"
             and not any(store.has_io_error for store in self.disks.values())
         )
-        log.warning("disk_event code=%s text=%r", code, text, extra={"is_disk_gone": is_gone})
+        log.warning("disk_event code=%s text=%r", code, text, extra=describe_disk_event(is_disk_gone=is_gone))
         if self._early_events is None:
             if is_retired := self._would_lose_writes():
                 for fragment_store in self.disks.values():
