@@ -7,9 +7,11 @@ from collections.abc import Callable
 from blockstore.admin.node_info import query_all_nodes
 from blockstore.client.cluster import ClusterSession
 from blockstore.codec.feature_level import LEVEL_WITH_RETENTION
-from blockstore.codec.messages import FetchRetention, RetentionReport
+from blockstore.codec.messages import Fact, FetchRetention, RetentionReport, Status
 from blockstore.config import ATTEMPT_SECONDS
-from blockstore.control.health.retention_advice import CHOICES_MAX, choose_largest
+from blockstore.control.health.checks.space import DISK_OUT_OF_INODES
+from blockstore.control.health.retention_advice import CHOICES_MAX, choose_largest, describe_choice
+from blockstore.formatting import format_size
 
 RETENTION_RETRY_SECONDS = 0.1
 
@@ -28,3 +30,13 @@ async def fetch_retention(
             choices = (choice for report, _ in responses for choice in report.choices)
             return RetentionReport(choose_largest(choices, CHOICES_MAX), is_measured and not silent)
         await cluster.caller.sleep(RETENTION_RETRY_SECONDS)
+
+
+def describe_retention(report: RetentionReport, status: Status) -> tuple[list[tuple[str, str]], bool]:
+    """Return the size and the description of each choice, and whether a later report may have more."""
+    rows = [(format_size(choice.freed_bytes), describe_choice(choice)) for choice in report.choices]
+    return rows, not report.is_complete and (status.level or 0) >= LEVEL_WITH_RETENTION
+
+
+def list_inode_facts(status: Status) -> list[Fact]:
+    return [fact for fact in status.facts if fact.code == DISK_OUT_OF_INODES.name]

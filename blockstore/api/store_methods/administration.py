@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace as replace_fields
 
-from blockstore.admin.retention import fetch_retention
 from blockstore.api.store_methods.base import StoreBase
 from blockstore.arguments.boundary import check_methods
 from blockstore.client.timeouts import TimeLimit, seconds
@@ -191,6 +190,8 @@ class AdministrationMethods(StoreBase):
         The nodes scan the indexes of the volumes that have changed. If that takes longer than `timeout`, the
         report is incomplete and the scans continue. It is also incomplete, and empty, below feature level 8.
         """
+        from blockstore.admin.retention import fetch_retention
+
         cluster = self._cluster
         return await fetch_retention(cluster, self._ready.wall, cluster.caller.now() + seconds(timeout))
 

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
 import click
 
 import blockstore
+from blockstore.admin.retention import describe_retention, list_inode_facts
 from blockstore.admin.usable_space import find_usable_space, list_classes
-from blockstore.codec.feature_level import LEVEL_WITH_RETENTION
-from blockstore.control.health.checks.space import DISK_OUT_OF_INODES
-from blockstore.control.health.retention_advice import describe_choice
 from blockstore.errors import DeadlineExceeded, Unavailable
 from blockstore.formatting import format_size
 from blockstore_cli.output import format_table, print_notice, print_result
@@ -63,9 +61,12 @@ def df() -> None:
     ]
     usages = [_sum_usage(status.space, entry.name) for entry in classes] if status.space else []
     tables.append(_format_usage(usages))
-    if (status.level or 0) >= LEVEL_WITH_RETENTION:
-        tables += _format_retention(retention)
-    without_inodes = [fact for fact in status.facts if fact.code == DISK_OUT_OF_INODES.name]
+    rows, is_pending = describe_retention(retention, status)
+    if rows:
+        tables.append(format_table(("FREED", "BY DELETING"), rows, right="FREED"))
+    if is_pending:
+        tables.append("Some snapshots and clones have not been measured yet.")
+    without_inodes = list_inode_facts(status)
     tables += [f"{fact.what} {fact.meaning}" for fact in without_inodes]
     report = {
         "classes": classes_report(classes),
@@ -99,14 +100,6 @@ def _format_usage(usages: Sequence[dict[str, Any]]) -> str:
     if not all(usage["complete"] for usage in usages):
         lines.append("Some volumes have not been measured yet. Their data counts as overhead.")
     return "\n".join(lines)
-
-
-def _format_retention(retention: blockstore.RetentionReport) -> Iterator[str]:
-    if retention.choices:
-        rows = [(format_size(choice.freed_bytes), describe_choice(choice)) for choice in retention.choices]
-        yield format_table(("FREED", "BY DELETING"), rows, right="FREED")
-    if not retention.is_complete:
-        yield "Some snapshots and clones have not been measured yet."
 
 
 def _report_choice(choice: blockstore.RetainedSpace) -> dict[str, Any]:

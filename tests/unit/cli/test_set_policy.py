@@ -17,18 +17,20 @@ OLD, NEW = "replicated(3)", "ec(4,2,class=hdd)"
 @pytest.fixture(autouse=True)
 def no_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(set_policy, "POLL_SECONDS", 0)
+    monkeypatch.setattr("blockstore.placement.fit.unusable_bytes", lambda _: 0)
     monkeypatch.setattr(set_policy, "print_result", Mock())
     monkeypatch.setattr(set_policy, "ProgressLine", lambda *_: Mock(bytes=0))
 
 
 def make_store(full_class: str = "", previous: str = OLD) -> Mock:
     """Return a store whose classes have 300 of 900 bytes free. Disk 1 has no class, and disk 2 is `hdd`."""
-    store = Mock()
+    store, disks = Mock(), [(disk, 900, 600, 0) for disk in (1, 2)]
     store.buckets.return_value = [SimpleNamespace(volume=1, name="photos", policy=previous, bases=())]
     store.change_policy.return_value = SimpleNamespace(volume=1, name="photos", policy=NEW, epoch=1)
     store.status.return_value = SimpleNamespace(
         classes=[ClassStatus(name, 6, 900, 600, 300, name == full_class) for name in ("hdd", "ssd")],
-        nodes=[SimpleNamespace(node=1, disks=((1, 9, 0), (2, 9, 0)), disk_classes=((2, "hdd"),))],
+        nodes=[SimpleNamespace(node=1, disks=disks, disk_classes=((2, "hdd"),))],
+        space=[],
         facts=[],
         repairs=[],
     )

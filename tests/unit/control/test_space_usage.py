@@ -48,6 +48,23 @@ def test_slowed_writes_are_no_warning(cluster):
     assert (subjects(health, "writes-slowed"), health.severity) == (["2"], 0)
 
 
+def test_disk_without_inodes_is_a_warning(cluster):
+    observed = observe(cluster, used={1: 500})
+    observed.reports[1] = replace(observed.reports[1], space=SpaceReport(without_inodes=(1,)))
+    health = assess_health(cluster.views, observed, parity_of)
+    assert (subjects(health, "disk-out-of-inodes"), health.severity) == (["1"], 1)
+
+
+def test_waiting_flatten_is_no_warning(cluster):
+    cluster.create("copy", "replicated(3)")
+    volume, observed = cluster.views.volume_by_name("copy").volume, observe(cluster)
+    observed.reports[2] = replace(observed.reports[2], space=SpaceReport(flatten_waits=((volume, GiB),)))
+    facts = assess_health(cluster.views, observed, parity_of).facts
+    assert [(fact.subject, fact.severity) for fact in facts if fact.code == "flatten-waiting"] == [
+        ("copy", "info")
+    ]
+
+
 def test_bytes_of_unreported_volumes_are_overhead(cluster):
     usage = assess_space(cluster.views, observe(cluster, used={1: 500}))[0]
     assert (usage.overhead_bytes, usage.reclaimable_bytes, usage.is_complete) == (500, 0, False)
