@@ -71,6 +71,7 @@ from blockstore.errors import (
 )
 from blockstore.ids import BY_NAME, ChunkId, DiskId, MiB, VolumeId
 from blockstore.models.bucket import is_missing_object
+from blockstore.models.span_advice import CachedAdvice
 from blockstore.runtime.deadlines import Deadline, deadline_after, timeout_until
 from blockstore.runtime.interfaces import Buffer
 from blockstore.runtime.result_buffer import BytesAssembler
@@ -162,7 +163,7 @@ class VolumeSession(CombiningSession):
         self.segments = SegmentReader(self)
         self.part_extents = BoundedDict[bytes, dict[bytes, int]](UPLOADS_COUNTED_MAX)
         """The extents of each part by upload, while the cluster has no segments (`objects/`)."""
-        self.merge_advice = (float("-inf"), False)
+        self.span_advice = CachedAdvice()
         """When the owner was last asked whether to merge the spans of files early, and its answer."""
 
     def _new_sibling(self) -> VolumeSession:

@@ -12,13 +12,14 @@ from enum import Enum, auto
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import RewriteBudget
 from blockstore.codec.checksum import crc32c
-from blockstore.codec.messages import ANY, KeyWrite
+from blockstore.codec.messages import ANY, KeyWrite, VolumeInfo
 from blockstore.devices.reading import fetch_span, read_range
 from blockstore.devices.writing import DeviceWriter, count_conflict
 from blockstore.errors import BlockStoreError, NotFound, PreconditionFailed, StaleEpoch
 from blockstore.models import block
 from blockstore.models.block import SpanView
 from blockstore.models.block_cache import ZEROED, KeyState
+from blockstore.models.span_advice import SpanAdvice
 from blockstore.models.span_merge import is_covered, merged_meta, should_merge
 
 
@@ -131,7 +132,12 @@ class SpanMerger(DeviceWriter):
         if not should_merge(view, 0):
             return None
         snapshots = await fetch_snapshots(self._session, self._timeout)
-        return view if not snapshots or should_merge(view, snapshots[-1].sequence) else None
+        if not snapshots:
+            return view
+        if not should_merge(view, snapshots[-1].sequence):
+            return None
+        stats = (await self._session.request(VolumeInfo(), self._timeout)).facts
+        return None if SpanAdvice.from_stats(stats).spares_blocks and not is_covered(view) else view
 
 
 def _deletions(view: SpanView) -> list[KeyWrite]:

@@ -126,6 +126,7 @@ class SpanLayout(NamedTuple):
 
     base_bytes: int
     block_bytes: Mapping[int, int]
+    unchanged_bits: int = 0  # The blocks of a new layout that are stored already.
 
 
 class SpanPlan(NamedTuple):
@@ -156,9 +157,18 @@ class SpanPlan(NamedTuple):
 
 
 def plan_span(
-    inode: Inode, span: int, parts: Sequence[SpanWrite], head: SpanHead, *, may_have_blocks: bool
+    inode: Inode,
+    span: int,
+    parts: Sequence[SpanWrite],
+    head: SpanHead,
+    *,
+    may_have_blocks: bool,
+    spares_blocks: bool = False,
 ) -> SpanPlan:
-    """Decide whether to store a write as block overlays or to rewrite the span."""
+    """Decide whether to store a write as block overlays or to rewrite the span.
+
+    `spares_blocks` lifts the limit of `BLOCKS_MAX`.
+    """
     exists = not span or head.sequence != ABSENT
     old_length = min(max(inode.size - span * SPAN_BYTES, 0), SPAN_BYTES) if exists else 0
     length = max(old_length, max(at + len(data) for at, data in parts))
@@ -166,7 +176,8 @@ def plan_span(
     nonzero_blocks = _touched([part for part in parts if not _is_zeros(part[1])])
     is_replaced = _covers(parts, 0, old_length)
     bits = head.bits | sum(1 << n for n in touched)
-    is_dense = len(nonzero_blocks) * BLOCK_BYTES * DENSE >= length or bits.bit_count() > BLOCKS_MAX
+    has_too_many = bits.bit_count() > BLOCKS_MAX and not spares_blocks
+    is_dense = len(nonzero_blocks) * BLOCK_BYTES * DENSE >= length or has_too_many
     if not may_have_blocks or is_replaced or (nonzero_blocks and is_dense):
         to_read = [] if is_replaced else [SpanSlice(span, 0, old_length)]
         return SpanPlan(span, parts, head, length, (), to_read)
@@ -346,6 +357,14 @@ def find_split_layout(old: SpanLayout, parts: Sequence[SpanWrite]) -> SpanLayout
     return SpanLayout(0, remaining) if of_base and 2 * len(remaining) <= len(of_base) else None
 
 
+def find_baseless_layout(old: SpanLayout, plan: SpanPlan) -> SpanLayout:
+    """Return the layout after the write in which blocks hold all bytes of the base."""
+    of_base = range(-(-old.base_bytes // BLOCK_BYTES))
+    lengths = {n: min(BLOCK_BYTES, old.base_bytes - n * BLOCK_BYTES) for n in of_base} | dict(old.block_bytes)
+    lengths |= {n: min(BLOCK_BYTES, plan.length - n * BLOCK_BYTES) for n in plan.blocks}
+    return SpanLayout(0, lengths, plan.head.bits & ~sum(1 << n for n in plan.blocks))
+
+
 def put_in_place(
     change: TreeTransaction, inode: Inode, span: int, head: SpanHead, content: bytes, layout: SpanLayout
 ) -> SpanHead:
@@ -356,6 +375,9 @@ def put_in_place(
     _drop_blocks(change, inode.data, span, head)
     for n in numbers:
         key, start = block_key(inode.data, span, n), n * BLOCK_BYTES
+        if layout.unchanged_bits >> n & 1:
+            del change.mutations[key]
+            continue
         change.mutations[key] = KeyMutation(key, b"")
         change.values[key] = content[start : start + layout.block_bytes[n]]
     key, bits = span_key(inode.data, span), sum(1 << n for n in numbers)

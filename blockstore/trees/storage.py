@@ -28,7 +28,7 @@ from blockstore.codec.messages import (
 from blockstore.config import BATCH_BYTES_MAX, CACHE_LEASE_SECONDS, INLINE_BYTES_MAX
 from blockstore.errors import BlockStoreError, NotFound, PreconditionFailed, StaleEpoch
 from blockstore.models.bucket import is_missing_object
-from blockstore.models.tree import FILE_BYTES_MAX, SPAN_BYTES, Inode, span_key, span_prefix
+from blockstore.models.tree import BLOCK_BYTES, FILE_BYTES_MAX, SPAN_BYTES, Inode, span_key, span_prefix
 from blockstore.models.tree_rules import TreeTransaction, refuse
 
 SPANS_PER_REQUEST = 16
@@ -116,22 +116,22 @@ async def wait_for_mounts(session: VolumeSession, sequence: int = 0) -> None:
 
 
 async def _write_large(session: VolumeSession, values: Sequence[bytes], timeout: TimeLimit) -> list[Extent]:
-    """Write the values to chunks and return their extents in order. Consecutive full spans share a write."""
+    """Write the values to chunks and return their extents. Consecutive full spans or blocks share a write."""
     written: list[Extent] = []
     first = 0
     while first < len(values):
-        last = first
-        while last + 1 < len(values) and len(values[last]) == SPAN_BYTES:
+        last, unit = first, BLOCK_BYTES if len(values[first]) == BLOCK_BYTES else SPAN_BYTES
+        while last + 1 < len(values) and len(values[last]) == unit >= len(values[last + 1]):
             last += 1
         batch = values[first : last + 1]
         data = batch[0] if len(batch) == 1 else b"".join(batch)
-        written += await session.write_extents(memoryview(data), SPAN_BYTES, timeout)
+        written += await session.write_extents(memoryview(data), unit, timeout)
         first = last + 1
     return written
 
 
 def _take_extents(extents: Iterator[Extent], n_bytes: int) -> tuple[Extent, ...]:
-    """Consume the extents that cover the next `n_bytes`. No extent crosses a span boundary."""
+    """Consume the extents that cover the next `n_bytes`. No extent crosses the end of a value."""
     taken: list[Extent] = []
     while n_bytes > 0:
         taken.append(next(extents))

@@ -7,11 +7,13 @@ if the layout has changed since.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import ABSENT, VolumeInfo
-from blockstore.models.tree import SPAN_BYTES, Inode, block_key, span_key
+from blockstore.models.span_advice import SpanAdvice
+from blockstore.models.tree import BLOCK_BYTES, SPAN_BYTES, Inode, block_key, span_key
 from blockstore.models.tree_blocks import (
     BLOCKS_MAX,
     CHANGE_BYTES_MAX,
@@ -23,17 +25,20 @@ from blockstore.models.tree_blocks import (
     SpanSlice,
     blocks_in,
     count_blocks_after,
+    find_baseless_layout,
     find_early_limit,
     find_layout,
     find_merged_layout,
     find_split_layout,
     is_discard,
     is_replaced,
+    plan_span,
 )
 
 SPANS_IN_PLACE_MAX = 2
 """Spans per commit. Each may change all of its blocks, and together they must fit `CHANGE_KEYS_MAX`."""
-ADVICE_SECONDS = 1.0
+SPLIT_BLOCKS_MIN = 16
+"""The blocks from which a base is split, if the owner advises that."""
 
 
 def overwrites_part(inode: Inode, plan: SpanPlan) -> bool:
@@ -76,12 +81,30 @@ async def plan_in_place(
     return result
 
 
+async def plan_more_blocks(
+    session: VolumeSession, inode: Inode, plans: list[SpanPlan], timeout: TimeLimit
+) -> list[SpanPlan]:
+    """Let spans exceed the usual number of blocks, if the owner has no space for new bases."""
+    result = list(plans)
+    for index, plan in enumerate(plans):
+        if not plan.blocks and plan.head.bits:
+            as_blocks = plan_span(
+                inode, plan.span, plan.parts, plan.head, may_have_blocks=True, spares_blocks=True
+            )
+            if as_blocks.blocks and (await _fetch_advice(session, timeout)).spares_blocks:
+                result[index] = as_blocks
+            else:
+                session.span_advice.n_rewrites += bool(as_blocks.blocks)
+    return result
+
+
 async def plan_merge(
     session: VolumeSession, location: InodeLocation, plans: list[SpanPlan], timeout: TimeLimit
 ) -> list[SpanPlan]:
     """Rewrite the first span for which that frees enough space. Return the plans that then fit a commit."""
     for index, plan in enumerate(plans):
         if plan.blocks and (layout := await _fetch_smaller_layout(session, location, plan, timeout)):
+            session.span_advice.n_rewrites += 1
             merged = [*plans[:index], _with_layout(location.inode, plan, layout), *plans[index + 1 :]]
             n_keys = sum(each.n_keys for each in merged) + len(layout.block_bytes)
             n_bytes = sum(each.n_bytes for each in merged) + sum(layout.block_bytes.values())
@@ -95,28 +118,24 @@ async def _fetch_smaller_layout(
     session: VolumeSession, location: InodeLocation, plan: SpanPlan, timeout: TimeLimit
 ) -> SpanLayout | None:
     n_blocks, limit = count_blocks_after(plan), find_early_limit(location.inode.data, plan.span)
-    if n_blocks <= limit or not overwrites_part(location.inode, plan):
+    if n_blocks < SPLIT_BLOCKS_MIN or not overwrites_part(location.inode, plan):
         return None
-    if not (
-        n_blocks >= BLOCKS_MAX if is_discard(plan.parts) else await _fetch_merge_advice(session, timeout)
-    ):
-        return None
-    old = await fetch_layout(session, location, plan.span, plan.head, timeout)
-    return (
-        find_split_layout(old, plan.parts) if is_discard(plan.parts) else find_merged_layout(old, plan, limit)
-    )
+    fetch_old = partial(fetch_layout, session, location, plan.span, timeout=timeout)
+    if is_discard(plan.parts):
+        return find_split_layout(await fetch_old(plan.head), plan.parts) if n_blocks >= BLOCKS_MAX else None
+    advice = await _fetch_advice(session, timeout)
+    if advice is SpanAdvice.MERGE and n_blocks > limit:
+        return find_merged_layout(await fetch_old(plan.head), plan, limit)
+    if advice is SpanAdvice.SPLIT and (await fetch_old(SpanHead())).base_bytes > plan.blocks[0] * BLOCK_BYTES:
+        return find_baseless_layout(await fetch_old(plan.head), plan)
+    return None
 
 
-async def _fetch_merge_advice(session: VolumeSession, timeout: TimeLimit) -> bool:
-    """Return True if the owner wants spans to be merged early."""
-    (asked_at, advice), now = session.merge_advice, session.cluster.caller.now()
-    if now - asked_at >= ADVICE_SECONDS:
-        session.merge_advice = now, advice
-        session.merge_advice = (
-            now,
-            bool((await session.request(VolumeInfo(), timeout)).facts.get("merges_early")),
-        )
-    return session.merge_advice[1]
+async def _fetch_advice(session: VolumeSession, timeout: TimeLimit) -> SpanAdvice:
+    cached = session.span_advice
+    if cached.try_renew(session.cluster.caller.now()):
+        cached.advice = SpanAdvice.from_stats((await session.request(VolumeInfo(), timeout)).facts)
+    return cached.advice
 
 
 def _with_layout(inode: Inode, plan: SpanPlan, layout: SpanLayout) -> SpanPlan:

@@ -45,7 +45,7 @@ from blockstore.models.tree_blocks import (
     without_suid,
 )
 from blockstore.models.tree_rules import TreeTransaction, refuse
-from blockstore.trees.content.in_place import fetch_layout, plan_in_place, plan_merge
+from blockstore.trees.content.in_place import fetch_layout, plan_in_place, plan_merge, plan_more_blocks
 from blockstore.trees.content.reading import read_previous
 from blockstore.trees.storage import (
     check_size,
@@ -199,6 +199,8 @@ async def _write_batch(
         tree_blocks.plan_span(location.inode, span, parts, cache.heads[span], may_have_blocks=may_have_blocks)
         for span, parts in batch.items()
     ]
+    if location.inode.has_blocks and not file.in_place:
+        plans = await plan_more_blocks(session, location.inode, plans, timeout)
     plans = plans[: tree_blocks.count_fitting_plans(plans)]
     if file.in_place:
         plans = await plan_in_place(session, location, plans, timeout, may_have_blocks=may_have_blocks)

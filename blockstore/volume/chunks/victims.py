@@ -29,13 +29,16 @@ MERGE_WEIGHT = 6
 """How much more a merged byte counts than a freed one. A block that is moved must still be merged later."""
 UNPIN_SHARE = 1 / 16
 """Sealing a chunk or writing a checkpoint counts like copying this fraction of a full chunk."""
+RUN_VICTIMS_MAX = 64
+"""The chunks that the offer of a merge names. It frees the others too."""
 
 
 class ReclaimStep(Enum):
     DELETE = auto()
     MOVE = auto()
     UNPIN = auto()  # The chunks are open or part of the journal. A later pass can reclaim them.
-    SURVEY = auto()  # A scan of a device's keys may find overridden bases.
+    SURVEY = auto()  # A scan of the keys may find overridden bases or dead index entries.
+    MERGE = auto()  # The chunks hold runs, which are merged into one.
 
 
 class Victim(NamedTuple):
@@ -66,7 +69,8 @@ class ReclaimPlan(NamedTuple):
     @property
     def leased_disks(self) -> frozenset[DiskId]:
         """The disks whose workspace the pass needs if they are short."""
-        return frozenset(self.source.disks + self.target.disks if self.step is ReclaimStep.MOVE else ())
+        is_writing = self.step in (ReclaimStep.MOVE, ReclaimStep.MERGE)
+        return frozenset(self.source.disks + self.target.disks if is_writing else ())
 
     def needs_reserve(self, states: Mapping[DiskId, SpaceState]) -> bool:
         return any(
@@ -82,10 +86,19 @@ def assess(
     *,
     is_pinned: bool,
     merge_gain_bytes: int = 0,
+    repeated_bytes: int = 0,
+    record_bytes: int = 0,
 ) -> Victim | None:
-    """Return the chunk as a victim, or None. Padding counts as live, because a pass would write it again."""
-    freed = entry.data_bytes // entry.placement.k
-    written = -(-(entry.live_bytes + padding_bytes) // policy.k) if entry.live_bytes > 0 else 0
+    """Return the chunk as a victim, or None.
+
+    Padding counts as live, because a pass would write it again. `repeated_bytes` are the further references
+    to values that several versions share. `record_bytes` is the length of the open journal chunk, whose entry
+    shows only where its last value ends.
+    """
+    freed = max(entry.data_bytes // entry.placement.k, record_bytes)
+    written = (
+        -(-(entry.live_bytes - repeated_bytes + padding_bytes) // policy.k) if entry.live_bytes > 0 else 0
+    )
     ratio = policy.n / len(entry.placement.disks)
     deferred = min(merge_gain_bytes // entry.placement.k, written)
     if written * ratio >= LIVE_SHARE_MAX * (freed + deferred):
@@ -166,8 +179,30 @@ def plan_pass(
     return min(plans, key=lambda plan: plan.cost, default=None)
 
 
+def plan_run_merge(
+    sizes: Mapping[ChunkId, int],
+    n_run_bytes: int,
+    merged_bytes: int,
+    source: Placement,
+    target: Placement,
+    states: Mapping[DiskId, SpaceState],
+) -> ReclaimPlan | None:
+    """Return the pass that merges all runs, if its output fits the disks and is worthwhile.
+
+    `sizes` has the chunks of runs on `source`, and `n_run_bytes` is the total on all placements.
+    """
+    gain = n_run_bytes - merged_bytes
+    if gain < max(GAIN_SHARE_MIN * CHUNK_BYTES_MAX, GAIN_SHARE_ENOUGH * n_run_bytes):
+        return None
+    if not _fits(source, sum(sizes.values()), target, merged_bytes, states):
+        return None
+    cost = (merged_bytes + UNPIN_SHARE * CHUNK_BYTES_MAX) / n_run_bytes
+    chunks = tuple(heapq.nlargest(RUN_VICTIMS_MAX, sizes, key=sizes.__getitem__))
+    return ReclaimPlan(cost, ReclaimStep.MERGE, chunks, source, target, merged_bytes)
+
+
 def plan_survey(chunk: ChunkId, placement: Placement) -> ReclaimPlan:
-    """Return the pass that a device offers when it knows no victim. It costs more than any useful move."""
+    """Return the pass that a volume offers when it knows no victim. It costs more than any useful move."""
     return ReclaimPlan(1.0, ReclaimStep.SURVEY, (chunk,), placement, placement, 0)
 
 

@@ -72,6 +72,9 @@ This bounds the replay after a takeover.
 BLOCKS_PER_STEP = 8
 """Blocks per run that are merged between two yields to the event loop (about 3 ms)."""
 
+PaceMerge = Callable[[int], Awaitable[bool]]
+"""Gets the bytes that a merge is about to write, and returns whether it continues."""
+
 
 class Checkpointer:
     """The writer of a volume's checkpoints and merged runs.
@@ -91,6 +94,10 @@ class Checkpointer:
         self.covered_bytes = self.covered_records = 0  # Replayed records count as negative.
         self.written_bytes = 0
         """Bytes of runs and heads before replication."""
+        self.n_written_keys = 0
+        """The changed keys that checkpoints have stored."""
+        self.merged_at = float("-inf")
+        """When a merge last advanced."""
         self.flatten_runs = False
         """Whether the next merge includes foreign runs. Set once no value refers to foreign chunks."""
         self.wait_for_space: Callable[[int], Awaitable[None]] | None = None
@@ -98,6 +105,9 @@ class Checkpointer:
         self._merging = (0, 0)
         self._n_writing = 0
         self._n_urgent = 0
+        self._merge_lock = trio.Lock()
+        self._superseded = trio.CancelScope()  # Ends the wait of an ordinary merge for space.
+        self._owner = tenure.core
         self.lock = trio.Lock()
         """The lock that serializes checkpoints."""
         self._services, self._control_record, self._state = (
@@ -118,6 +128,10 @@ class Checkpointer:
 
     def needed_chunks(self) -> frozenset[ChunkId]:
         return self._core.needed_chunks()
+
+    @property
+    def head_bytes(self) -> int:
+        return 0 if self._core.root is None else self._core.root.size
 
     @property
     def is_stale(self) -> bool:
@@ -208,6 +222,9 @@ class Checkpointer:
         core.on_committed(state, draft, root, runs)
         self._on_committed()  # No task has run since the commit, so no old chunk was dropped.
         self.written_bytes += run.size + head.size
+        self.n_written_keys += len(draft.frozen)
+        if draft.merged is not None:
+            state.dead_index_bytes = 0  # The next survey measures what remains.
         log.info(
             "checkpoint volume=%d sequence=%d keys=%d runs=%d seconds=%.3f",
             state.volume, root.sequence, len(draft.frozen), len(runs), self._services.clock.now() - started,
@@ -284,18 +301,54 @@ class Checkpointer:
         to that size.
         """
         core = self._core
-        if core.merged is not None:
+        if core.merged is not None or self._merge_lock.locked():
             return False
         n = len(core.runs) if all_runs else self.n_runs_to_merge(policy, is_idle=is_idle, bytes_max=bytes_max)
         if not n:
             return False
+        self._merge_lock.acquire_nowait()
+        try:
+            await self._merge_newest(n, self._merge_writer, self._pace_merge)
+        finally:
+            self._merge_lock.release()
+        return core.merged is not None
+
+    async def _merge_newest(self, n_runs: int, writer: DataWriter, pace: PaceMerge | None) -> None:
+        runs = self._state.map.runs
         self._n_writing += 1
         try:
-            core.merged = await self._merge(self._state.map.runs[:n], self._state.map.runs[n:])
+            self._core.merged = await self._merge(runs[:n_runs], runs[n_runs:], writer, pace)
         finally:
             self._n_writing -= 1
             self._merging = (0, 0)
-        return True
+
+    async def _pace_merge(self, n_bytes: int) -> bool:
+        """Wait for space, and return False if `rewrite_runs` waits for the merge to end."""
+        if self.wait_for_space is not None and not self._merge_lock.statistics().tasks_waiting:
+            with trio.CancelScope() as self._superseded:
+                await self.wait_for_space(n_bytes)
+        return not self._merge_lock.statistics().tasks_waiting
+
+    def _finish_granted(self, chunks: tuple[tuple[ChunkId, int], ...]) -> None:
+        self._owner.finish_granted(self._owner.journal.session, chunks)
+
+    async def rewrite_runs(self, writer: DataWriter, checkpoint: Callable[[], Awaitable[None]]) -> None:
+        """Merge all own runs into chunks of `writer`, after which the index needs none of its other chunks.
+
+        The caller must have made room for the result. An ordinary merge in progress is given up.
+        """
+        self._superseded.cancel()
+        async with self._merge_lock:
+            with self.unthrottled():
+                await checkpoint()  # The memtable may hold the deleted keys.
+                async with self.lock:
+                    self._finish_granted(self._writer.finish() + self._merge_writer.finish())
+                if n_runs := len(self._core.runs) - self.n_foreign_runs:
+                    try:
+                        await self._merge_newest(n_runs, writer, None)
+                    finally:
+                        self._finish_granted(writer.finish())
+                await checkpoint()
 
     def n_runs_to_merge(self, policy: Policy, *, is_idle: bool, bytes_max: int | None = None) -> int:
         """Return the number of runs that `merge` would merge now."""
@@ -320,8 +373,14 @@ class Checkpointer:
             return False
         return await self.merge(policy, is_idle=False)
 
-    async def _merge(self, inputs: tuple[SortedRun, ...], older: tuple[SortedRun, ...]) -> MergedRun:
-        """Merge the input runs into one new run at a throttled rate."""
+    async def _merge(
+        self,
+        inputs: tuple[SortedRun, ...],
+        older: tuple[SortedRun, ...],
+        writer: DataWriter,
+        pace: PaceMerge | None,
+    ) -> MergedRun | None:
+        """Merge the input runs into one new run at a throttled rate, unless `pace` gives up."""
         world, state = self._services, self._state
         started = world.clock.now()
         n_keys = sum(run.info.n_keys for run in inputs)
@@ -333,7 +392,7 @@ class Checkpointer:
         await run_sliced(for_each_slice((chunk for run in inputs for chunk in run.chunks), note_existing))
         merge = RunMerge(len(inputs), partial(may_have_key, older))
         sources = [_MergeInput(run) for run in inputs]
-        output = ExtentWriter(self._merge_writer, state, world)
+        output = ExtentWriter(writer, state, world)
         n_read = 0
         while not merge.is_done:
             began = world.clock.now()
@@ -345,10 +404,10 @@ class Checkpointer:
                 else:
                     merge.end(source)
             blocks = builder.add(merge.take())
-            if self.wait_for_space is not None:
-                await self.wait_for_space(len(blocks))
+            if pace is not None and not await pace(len(blocks)):
+                return None
             await output.add(blocks)
-            self._merging = (n_read, n_keys)
+            self._merging, self.merged_at = (n_read, n_keys), world.clock.now()
             await self._throttle(began, MERGE_PAUSE_RATIO * (1 - len(self._core.runs) / RUNS_MAX))
         if not builder.n_keys:
             return MergedRun(inputs, None)

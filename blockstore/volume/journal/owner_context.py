@@ -61,11 +61,6 @@ class OwnerContext(msgspec.Struct, frozen=True):
             for disk in self.services.control.views.disks()
         )
 
-    def should_merge_early(self) -> bool:
-        """Return True if a tree's writers should merge spans early, and nothing would keep the old bases."""
-        is_shared = self.state.snapshots or self.state.anchors or self.state.chunks.foreign
-        return self.record.kind == "tree" and not is_shared and self.is_space_tight()
-
     def refuse_queued_write(self) -> NoSpace | Busy:
         """Build the error for an admitted write that no longer fits. Its retry waits for any reclaiming."""
         return reclaiming_error() if self.services.space.pressure.short else self.no_space()

@@ -176,6 +176,11 @@ class VolumeState:
         self.marks: StoredMarks | None = None
         self.overridden_bytes = 0
         """An estimate of the live bytes that merging a device's spans would free. It is not stored."""
+        self.hidden_bytes = 0
+        """An estimate of the overridden bytes that snapshots keep, although none of them reads these."""
+        self.dead_index_bytes = 0
+        self.distinct_bytes: Mapping[ChunkId, int] = {}
+        """Bounds for the chunks in which several versions of a key share a value (`index_survey.py`)."""
         self.lacks_merge_permit = False  # As of the last survey of a device's spans.
 
     # --- reading
@@ -183,6 +188,21 @@ class VolumeState:
     def retained_sequences(self) -> list[int]:
         """Return the past sequences that must stay readable, in ascending order."""
         return sorted(self._retained.union(self._views, self._being_cloned))
+
+    def snapshot_sequences(self) -> list[int]:
+        return sorted(self._retained)
+
+    def find_distinct_bytes(self, chunk: ChunkId, entry: ChunkEntry) -> int:
+        """Return an estimate of what emptying the chunk would write."""
+        return min(entry.live_bytes, self.distinct_bytes.get(chunk, entry.live_bytes))
+
+    def count_distinct_bytes(self) -> int:
+        repeated = (
+            entry.live_bytes - self.find_distinct_bytes(chunk, entry)
+            for chunk in self.distinct_bytes
+            if (entry := self.chunks.find(chunk)) is not None
+        )
+        return self.chunks.totals()["live_bytes"] - sum(repeated)
 
     def retains(self, at: int) -> bool:
         """Return True if sequence `at` is readable: the current state (0), a snapshot, view or transfer."""

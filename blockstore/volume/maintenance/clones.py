@@ -1,6 +1,7 @@
 """Creation of clones, and release of anchors that no clone needs.
 
-A clone is created in four steps. docs/design/volume.md describes the state after a crash between any two.
+A clone is created in four steps, once `clone_compaction.py` has reclaimed what it must not freeze.
+docs/design/volume.md describes the state after a crash between any two.
 
 1. A journal record sets an anchor, after which no chunk is dropped.
 2. A checkpoint is written unless the last one covers the snapshot. The clone's head is written to a chunk of
@@ -39,11 +40,12 @@ from blockstore.volume.journal.checkpoint_driver import Checkpointer
 from blockstore.volume.journal.control_record import wait_for_catch_up
 from blockstore.volume.journal.owner import OnResult
 from blockstore.volume.journal.owner_context import OwnerContext
+from blockstore.volume.maintenance.clone_compaction import CloneCompactor
 
 log = logging.getLogger("blockstore.volume")
 
 WAITING_MAX = 64
-"""Limit for queued clone requests. They run sequentially, each within a second."""
+"""Limit for queued clone requests. They run sequentially, and usually within a second."""
 ANCHOR_CHECK_SECONDS = 2.0
 
 
@@ -54,13 +56,16 @@ class CloneManager:
         checkpointer: Checkpointer,
         checkpoint: Callable[[], Awaitable[None]],
         wake: Callable[[], None],
+        compactor: CloneCompactor,
     ) -> None:
+        self.compactor = compactor
         self._services, self._control_record, self._core = tenure.services, tenure.control_record, tenure.core
         self._checkpointer, self._checkpoint = checkpointer, checkpoint
         self._applied, self._commit_own, self._wake = tenure.applied, tenure.commit, wake
         self._volume, self._state = tenure.state.volume, tenure.state
         self._waiting: deque[tuple[VolumeCall, SnapshotClone]] = deque()
         self._due = trio.Event()
+        self._is_serving = False
         self._creating_since: int | None = None
         """Set while a clone is being created. Anchors after this sequence belong to that clone."""
 
@@ -86,7 +91,9 @@ class CloneManager:
             await self._due.wait()
             self._due = trio.Event()
             while self._waiting:
+                self._is_serving = True
                 await self._serve(*self._waiting.popleft())
+                self._is_serving = False
 
     async def _serve(self, call: VolumeCall, op: SnapshotClone) -> None:
         """Create a clone and journal the fixing of its anchor, or refuse the request."""
@@ -104,6 +111,7 @@ class CloneManager:
             anchor,
             self._services.clock.now() - began,
         )
+        await self.compactor.seal_retained()
 
     async def _create_clone(self, request: RequestId, op: SnapshotClone, deadline: float) -> int:
         """Create the clone and return its anchor, or 0 if it was created earlier and no longer needs one."""
@@ -112,6 +120,8 @@ class CloneManager:
         if control.views.state.find_request(request) is not None:  # Created earlier; the response was lost.
             return self._anchor_of(op.clone)
         commands.check_clone(control.views, parent=self._volume, name=op.clone)
+        if op.name in self._state.snapshots:
+            await self.compactor.compact()
         lineage = commands.lineage_of(control.views, self._volume)
         self._creating_since = self._state.sequence
         try:
@@ -192,7 +202,7 @@ class CloneManager:
 
     def has_work(self) -> bool:
         """Return True if a clone is being created, or if an anchor must be fixed or released."""
-        if self._waiting or self._creating_since is not None:
+        if self._waiting or self._is_serving:
             return True
         anchors = self._state.anchors.values()
         needed = self._services.control.views.anchors_of(self._volume) if anchors else frozenset[int]()

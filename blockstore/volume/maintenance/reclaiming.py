@@ -19,9 +19,10 @@ from blockstore.chunk.client import DataWriter
 from blockstore.codec.messages import Placement, SpaceState
 from blockstore.errors import BlockStoreError
 from blockstore.ids import ChunkId, DiskId
+from blockstore.placement.policy import Policy
 from blockstore.placement.reclaim_timers import TIMERS
 from blockstore.runtime.loop.slices import for_each_slice, run_sliced
-from blockstore.volume.chunks.entry import DATA, JOURNAL, OPEN, PACKED
+from blockstore.volume.chunks.entry import DATA, JOURNAL, OPEN, PACKED, RUN
 from blockstore.volume.chunks.open_groups import groups_for_new_chunk
 from blockstore.volume.chunks.victims import (
     ReclaimPlan,
@@ -31,6 +32,7 @@ from blockstore.volume.chunks.victims import (
     choose_shortlist,
     choose_target,
     plan_pass,
+    plan_run_merge,
     plan_survey,
 )
 from blockstore.volume.journal.control_record import Deposed
@@ -64,7 +66,9 @@ class WriterSource(Protocol):
     @property
     def moved_at(self) -> float: ...
 
-    def new_targeted_writer(self, find_target: Callable[[], tuple[Placement, bool]]) -> DataWriter: ...
+    def new_targeted_writer(
+        self, find_target: Callable[[], tuple[Placement, bool]], purpose: str
+    ) -> DataWriter: ...
 
 
 class VolumeReclaimer:
@@ -81,6 +85,8 @@ class VolumeReclaimer:
         self.target: tuple[Placement, bool] | None = None
         """The placement of the packer's chunks, and whether they use the reserve."""
         self.packer: ValuePacker | None = None
+        self._run_writer: DataWriter | None = None
+        self.run_target: tuple[Placement, bool] | None = None
         self._context, self._journal, self._maintenance, self._host = context, journal, maintenance, host
         self._services, self._table = context.services, context.state.chunks
         self._writers = writers
@@ -102,7 +108,7 @@ class VolumeReclaimer:
             return []
         try:
             await self._rank_if_due(short)
-            by_source = self._find_victims(self._shortlist) if self._shortlist else {}
+            by_source = self.find_victims(self._shortlist) if self._shortlist else {}
         except Deposed:
             return []
         plans = self._plan(by_source, states)
@@ -112,7 +118,9 @@ class VolumeReclaimer:
                 for source, victims in by_source.items()
             }
             plans |= self._plan(direct, states)
-        if self._maintenance.spans.may_hide_garbage:
+        for plan in self._plan_run_merges(short, states):
+            plans[plan.source] = min(plan, plans.get(plan.source, plan), key=lambda each: each.cost)
+        if self._maintenance.spans.may_hide_garbage or self._maintenance.index.may_hide_garbage:
             for source in self._table.in_use:
                 if source not in plans and not short.isdisjoint(source.disks):
                     plans[source] = plan_survey(next(self._table.walk()), source)
@@ -124,9 +132,25 @@ class VolumeReclaimer:
         return {
             source: plan
             for source, victims in by_source.items()
-            if (target := self._choose_target(source))
+            if (target := self._choose_target(source, self._context.policy))
             and (plan := plan_pass(victims, source, target, states))
         }
+
+    def _plan_run_merges(
+        self, short: frozenset[DiskId], states: Mapping[DiskId, SpaceState]
+    ) -> list[ReclaimPlan]:
+        index, policy = self._maintenance.index, self._context.policy.journal_policy()
+        if (merged_bytes := index.find_merged_bytes()) is None:
+            return []
+        by_source = index.find_run_chunks()
+        n_bytes = sum(sizes.total() for sizes in by_source.values())
+        return [
+            plan
+            for source, sizes in by_source.items()
+            if not short.isdisjoint(source.disks)
+            and (target := self._choose_target(source, policy))
+            and (plan := plan_run_merge(sizes, n_bytes, merged_bytes, source, target, states))
+        ]
 
     async def _rank_if_due(self, short: frozenset[DiskId]) -> None:
         """Put the best victims of each placement on the shortlist."""
@@ -141,19 +165,20 @@ class VolumeReclaimer:
         n_max = max(SHORTLIST_CHUNKS_PER_GROUP_MIN, SHORTLIST_CHUNKS // max(1, len(best)))
 
         def rank(chunks: list[ChunkId]) -> None:
-            for source, victims in self._find_victims(chunks).items():
+            for source, victims in self.find_victims(chunks).items():
                 if source in best:
                     best[source] = choose_shortlist(best[source] + victims, n_max)
 
         await run_sliced(for_each_slice(self._table.walk() if best else (), rank))
         self._shortlist = [victim.chunk for victim in heapq.merge(*best.values())]
 
-    def _find_victims(self, chunks: list[ChunkId]) -> dict[Placement, list[Victim]]:
+    def find_victims(self, chunks: list[ChunkId]) -> dict[Placement, list[Victim]]:
         """Return those of the chunks that can be reclaimed now or once they are unpinned, by placement."""
         context, victims = self._context, dict[Placement, list[Victim]]()
         is_settled = context.core.settled_predicate(self._services.clock.now())
         journal = context.control_record.journal_chunks()
         padding = {} if self.packer is None else self.packer.padding_bytes
+        last_chunk, last_offset = context.core.applied_to or (None, 0)
         for chunk in chunks:
             entry = self._table.find(chunk)
             if entry is None or entry.opened <= self._table.retained_through or chunk in self._skipped_until:
@@ -169,12 +194,14 @@ class VolumeReclaimer:
                 padding.get(chunk, 0),
                 is_pinned=is_pinned,
                 merge_gain_bytes=gain,
+                repeated_bytes=entry.live_bytes - context.state.find_distinct_bytes(chunk, entry),
+                record_bytes=last_offset if chunk == last_chunk else 0,
             ):
                 victims.setdefault(entry.placement, []).append(victim)
         return victims
 
-    def _choose_target(self, source: Placement) -> Placement | None:
-        world, policy = self._services, self._context.policy
+    def _choose_target(self, source: Placement, policy: Policy) -> Placement | None:
+        world = self._services
         of_class = {disk.disk for disk in world.control.views.disks() if disk.disk_class == policy.disk_class}
         usable = (world.live_disks() & of_class) - world.full_disks().difference(source.disks)
         groups = groups_for_new_chunk(world.control.views, policy, usable)
@@ -198,7 +225,7 @@ class VolumeReclaimer:
         if self.running is None:
             return None
         moved_at = max(
-            self._began, self._journal.moved_at, self._writers.moved_at, self._maintenance.spans.surveyed_at
+            self._began, self._journal.moved_at, self._writers.moved_at, self._maintenance.advanced_at
         )
         if not self._is_moving or self.packer is None:
             return self._progress, moved_at
@@ -211,12 +238,15 @@ class VolumeReclaimer:
     async def _run(self, plan: ReclaimPlan, *, needs_reserve: bool) -> None:
         try:
             if plan.step is ReclaimStep.UNPIN:
-                await self._unpin(plan.chunks)
+                await self.unpin(plan.chunks)
             elif plan.step is ReclaimStep.MOVE:
                 await self._move(plan, needs_reserve=needs_reserve)
             elif plan.step is ReclaimStep.SURVEY:
                 await self._maintenance.spans.survey()
+                await self._maintenance.index.survey()
                 self._ranked_at = -math.inf
+            elif plan.step is ReclaimStep.MERGE:
+                await self._merge_runs(plan, needs_reserve=needs_reserve)
             if plan.step in (ReclaimStep.MOVE, ReclaimStep.DELETE):
                 self._was_deferred = plan.is_deferred
             await self._maintenance.release_dead_chunks()
@@ -225,12 +255,12 @@ class VolumeReclaimer:
         finally:
             self.running, self.is_given_up, self._is_moving = None, False, False
             self._services.space.plan_soon()
-        if plan.step is not ReclaimStep.SURVEY:
+        if plan.step not in (ReclaimStep.SURVEY, ReclaimStep.MERGE):
             self._skip_unchanged(plan)
 
     def _skip_unchanged(self, plan: ReclaimPlan) -> None:
         """Skip the victims of a finished pass that still need the same step."""
-        now, remaining = self._services.clock.now(), self._find_victims(list(plan.chunks)).values()
+        now, remaining = self._services.clock.now(), self.find_victims(list(plan.chunks)).values()
         failed = [victim.chunk for victims in remaining for victim in victims if victim.step is plan.step]
         self._skipped_until |= dict.fromkeys(failed, now + TIMERS.failed_victim)
         self._n_failures = self._n_failures + 1 if len(failed) == len(plan.chunks) else 0
@@ -240,7 +270,7 @@ class VolumeReclaimer:
     def _new_packer(self) -> ValuePacker:
         this = weakref.proxy(self)  # Reference counting must free a stopped owner.
         writer, merge = (
-            self._writers.new_targeted_writer(lambda: this.target),
+            self._writers.new_targeted_writer(lambda: this.target, PACKED),
             self._maintenance.spans.merge_moving,
         )
         return ValuePacker(
@@ -258,7 +288,14 @@ class VolumeReclaimer:
         await self.packer.empty(frozenset(plan.chunks), self._shortlist)
         self._is_moving, self._progress = False, float(not self.packer.has_live_bytes(plan.chunks))
 
-    async def _unpin(self, chunks: tuple[ChunkId, ...]) -> None:
+    async def _merge_runs(self, plan: ReclaimPlan, *, needs_reserve: bool) -> None:
+        this = weakref.proxy(self)
+        self.run_target = plan.target, needs_reserve
+        self._run_writer = self._run_writer or self._writers.new_targeted_writer(lambda: this.run_target, RUN)
+        await self._context.commit(self._context.control_record.note())  # A checkpoint needs an open journal.
+        await self._maintenance.index.merge(self._run_writer, self._maintenance.checkpoint)
+
+    async def unpin(self, chunks: tuple[ChunkId, ...]) -> None:
         """Seal the chunks that are open, and let a checkpoint release those of the journal."""
         purposes = {
             chunk: entry.purpose for chunk in chunks if (entry := self._table.find(chunk)) is not None

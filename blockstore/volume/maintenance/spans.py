@@ -6,8 +6,11 @@ it splits the base into its remaining blocks instead. See docs/design/merging.md
 
 from __future__ import annotations
 
+import heapq
+from bisect import bisect_left
 from collections import Counter, deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 from blockstore.codec.files.journal_record import MergedRecord
 from blockstore.codec.files.run_file import StoredVersion, decode_version
@@ -15,6 +18,7 @@ from blockstore.codec.messages import ABSENT, KeyWrite
 from blockstore.ids import ChunkId, VolumeId
 from blockstore.models import block
 from blockstore.models.block import BLOCK_BYTES, BLOCKS_PER_SPAN, SPAN_BYTES, BlockVersion, SpanView
+from blockstore.models.span_advice import SpanAdvice
 from blockstore.models.span_merge import GRACE_SECONDS, OVERRIDES_MIN, SPANS_MAX, merged_meta
 from blockstore.volume.lsm.sorted_run import KeyState
 from blockstore.volume.lsm.versioned_map import VersionedMap
@@ -24,8 +28,17 @@ DISCARDED_MIN = BLOCKS_PER_SPAN // 2
 """A base is split once this many of its blocks are zeroed."""
 SHORT_DISCARDED_MAX = BLOCKS_PER_SPAN // 8
 """The zeroed blocks that a base may keep on short disks. A gateway would merge a fuller span again."""
+HIDDEN_SHARE_MIN = {SpanAdvice.MERGE: 1 / 4, SpanAdvice.SPLIT: 1 / 16}
+"""The part of a retained base that no snapshot may read, before it is replaced early."""
 
 Conditions = tuple[tuple[bytes, int], ...]
+
+
+class BaseKeepers(NamedTuple):
+    """The views that may keep a base after it is replaced."""
+
+    sequences: Sequence[int]  # Of snapshots and listings, in ascending order.
+    is_cloned: Callable[[ChunkId], bool]  # Whether a chunk is another volume's, or retained for a clone.
 
 
 def find_permit(keys: VersionedMap, volume: VolumeId) -> Conditions:
@@ -51,13 +64,20 @@ class OverriddenSpan:
         self.zeroed: dict[bytes, StoredVersion] = {}
         self.is_base_retained = False  # A snapshot or another volume would keep the old base.
         self.is_changed = False  # Some key was written after the newest snapshot.
+        self.keeper = 0  # The oldest snapshot with the base, if deleting snapshots would free it.
+        self.n_hidden = 0  # The blocks that override the base in that snapshot, and so in all of them.
+        self.must_split = False
 
     @property
     def should_split(self) -> bool:
         n_zeroed = len(self.zeroed)
-        return n_zeroed >= DISCARDED_MIN or (
-            self._is_short and n_zeroed > max(SHORT_DISCARDED_MAX, len(self.blocks))
-        )
+        is_mostly_zeroed = self._is_short and n_zeroed > max(SHORT_DISCARDED_MAX, len(self.blocks))
+        return self.must_split or n_zeroed >= DISCARDED_MIN or is_mostly_zeroed
+
+    @property
+    def hidden_bytes(self) -> int:
+        """The bytes that no view reads, and that a merge frees once the snapshots have expired."""
+        return min(self.gain_bytes, BLOCK_BYTES * self.n_hidden)
 
     @property
     def gain_bytes(self) -> int:
@@ -112,30 +132,41 @@ class OverriddenSpan:
 
 
 def assemble_span(
-    states: Iterable[tuple[bytes, KeyState]], volume: VolumeId, newest_snapshot: int, *, is_short: bool
+    states: Iterable[tuple[bytes, KeyState]], keepers: BaseKeepers, *, is_short: bool
 ) -> OverriddenSpan | None:
     """Return the span with these sorted keys, or None if a merge gains nothing or a key is not understood."""
     span = None
     for key, (newest, older) in states:
         if newest is None or (version := decode_version(newest)).meta is None:
             continue
+        history = [decode_version(each) for each in older]
         # A rollback gives a snapshot's value a new sequence, but keeps its tag.
-        is_retained = (
-            version.sequence <= newest_snapshot
-            or (bool(older) and any(decode_version(each).meta == version.meta for each in older))
-            or (bool(version.extents) and version.extents[0].chunk.volume != volume)
-        )
+        born = min(each.sequence for each in (version, *history) if each.meta == version.meta)
+        index = bisect_left(keepers.sequences, born)
+        is_cloned = bool(version.extents) and keepers.is_cloned(version.extents[0].chunk)
+        is_retained = is_cloned or index < len(keepers.sequences)
         if span is None:
             if not is_base_key(key) or version.size != SPAN_BYTES:
                 return None
             span = OverriddenSpan(key, version, is_short=is_short)
             span.is_base_retained = is_retained
+            span.keeper = keepers.sequences[index] if is_retained and not is_cloned else 0
         elif len(key) == BASE_KEY_BYTES + 1 and version.size in (0, BLOCK_BYTES):
             (span.blocks if version.size else span.zeroed)[key] = version
             span.is_changed = span.is_changed or not is_retained
+            shown = next((each for each in (version, *history) if each.sequence <= span.keeper), None)
+            span.n_hidden += shown is not None and shown.meta is not None
         else:
             return None
     return span if span is not None and span.gain_bytes else None
+
+
+class HiddenSpan(NamedTuple):
+    """A span whose retained base has bytes that no view reads."""
+
+    hidden_bytes: int
+    chunk: ChunkId
+    key: bytes
 
 
 class SequenceAges:
@@ -157,12 +188,15 @@ class SequenceAges:
 class SpanSurvey:
     """The result of one scan of a device's keys. It only guides the choice of work."""
 
-    def __init__(self, volume: VolumeId, newest_snapshot: int, aged_sequence: int, *, may_grow: bool) -> None:
+    def __init__(self, keepers: BaseKeepers, aged_sequence: int, *, may_grow: bool) -> None:
         self.gain_bytes = Counter[ChunkId]()
         """What merging the spans whose bases are in a chunk would free on short disks."""
         self.due: list[bytes] = []
         self.has_spans_in_grace = False
-        self._volume, self._newest_snapshot, self._aged_sequence = volume, newest_snapshot, aged_sequence
+        self.hidden_bytes = Counter[ChunkId]()
+        self._hidden: list[HiddenSpan] = []  # A heap of the largest.
+        self._n_bases = Counter[ChunkId]()
+        self._keepers, self._aged_sequence = keepers, aged_sequence
         self._may_grow = may_grow
         self._states: list[tuple[bytes, KeyState]] = []
 
@@ -177,17 +211,37 @@ class SpanSurvey:
             self._finish_span()
 
     def _finish_span(self) -> None:
-        span = assemble_span(self._states, self._volume, self._newest_snapshot, is_short=True)
+        span = assemble_span(self._states, self._keepers, is_short=True)
         self._states = []
         if span is None:
             return
         if span.is_in_grace(self._aged_sequence):
             self.has_spans_in_grace = True
             return
+        chunk = span.base.extents[0].chunk
+        self._n_bases[chunk] += 1
         if not span.is_base_retained:
-            self.gain_bytes[span.base.extents[0].chunk] += span.gain_bytes
+            self.gain_bytes[chunk] += span.gain_bytes
+        elif span.hidden_bytes:
+            self.hidden_bytes[chunk] += span.hidden_bytes
+            push = heapq.heappush if len(self._hidden) < SPANS_MAX else heapq.heappushpop
+            push(self._hidden, HiddenSpan(span.hidden_bytes, chunk, span.key))
         if span.is_due(may_grow=self._may_grow) and len(self.due) < SPANS_MAX:
             self.due.append(span.key)
+
+    def rank_hidden(self) -> list[tuple[float, HiddenSpan]]:
+        """Return the spans with their hidden shares, largest last.
+
+        The share is averaged with that of the span's chunk, so that whole chunks become garbage together.
+        """
+        return sorted(
+            (
+                (span.hidden_bytes + 3 * self.hidden_bytes[span.chunk] / self._n_bases[span.chunk])
+                / (4 * SPAN_BYTES),
+                span,
+            )
+            for span in self._hidden
+        )
 
 
 def is_survey_due(n_changed: int, n_keys: int, *, is_short: bool, is_idle: bool) -> bool:

@@ -20,14 +20,19 @@ from blockstore.codec.feature_level import LEVEL_WITH_OWNER_MERGES
 from blockstore.errors import BlockStoreError
 from blockstore.ids import ChunkId
 from blockstore.models import block
+from blockstore.models.span_advice import SpanAdvice
 from blockstore.models.span_merge import GRACE_SECONDS
 from blockstore.volume.journal.block_fetcher import with_blocks
 from blockstore.volume.journal.owner_context import OwnerContext
 from blockstore.volume.maintenance.packing_driver import KEYS_PER_REQUEST, ValuePacker
+from blockstore.volume.maintenance.span_advisor import SpanAdvisor
 from blockstore.volume.maintenance.spans import (
     BASE_KEY_BYTES,
     DISCARDED_MIN,
+    HIDDEN_SHARE_MIN,
+    BaseKeepers,
     Conditions,
+    HiddenSpan,
     OverriddenSpan,
     SequenceAges,
     SpanSurvey,
@@ -45,10 +50,19 @@ SURVEY_IDLE_SECONDS = 5.0
 SURVEY_RETRY_SECONDS = 60.0
 SPANS_PER_APPEND = 4
 SPANS_PER_PASS = 256
+HIDDEN_POLL_SECONDS = 0.1
+"""The polling interval while the budget is used up, because the next snapshot may expire soon."""
+HIDDEN_CHANGES = 1 / 8
+"""The fraction of the keys that must be written before a survey looks for more hidden bytes."""
 
 
 class OwnerSpanMerger:
     def __init__(self, context: OwnerContext) -> None:
+        self.advisor = SpanAdvisor(context)
+        self._hidden: list[tuple[float, HiddenSpan]] = []
+        self._early_packer: ValuePacker | None = None
+        self._is_merging_early = False
+        self._hidden_basis: tuple[int, int] | None = None  # The put bytes and the oldest rolling snapshot.
         self._gain_bytes = Counter[ChunkId]()
         self.surveyed_at = -math.inf
         """When a survey last advanced."""
@@ -122,7 +136,7 @@ class OwnerSpanMerger:
 
     @property
     def has_work(self) -> bool:
-        return self.has_due_spans or self._is_survey_due(is_idle=True)
+        return self._is_merging_early or self.has_due_spans or self._is_survey_due(is_idle=True)
 
     async def run(self) -> None:
         """Survey a device whenever that is due, until canceled."""
@@ -134,15 +148,15 @@ class OwnerSpanMerger:
                 changed, changed_at = self._state.changed, clock.now()
             if not self._is_enabled:
                 self._forget_gains()
-                self._expires_at = -math.inf
+                self._expires_at, self._state.hidden_bytes = -math.inf, 0
             elif self._is_survey_due(is_idle=clock.now() - changed_at >= SURVEY_IDLE_SECONDS):
                 await self.survey()
             await trio.sleep(SURVEY_POLL_SECONDS)
 
-    async def survey(self) -> None:
+    async def survey(self, *, is_forced: bool = False) -> None:
         """Scan the keys, unless a concurrent scan makes that unnecessary."""
         async with self._lock:
-            if not self.may_hide_garbage:
+            if not (is_forced or self.may_hide_garbage):
                 return
             basis = self._context.core.journal.written_records, self._state.newest_seen, self._state.changed
             self._has_moved_gains = False
@@ -155,8 +169,8 @@ class OwnerSpanMerger:
 
     async def _scan(self) -> None:
         state, clock = self._state, self._services.clock
-        may_grow = not self._context.is_space_tight()
-        survey = SpanSurvey(state.volume, state.newest_seen, self._find_aged_sequence(), may_grow=may_grow)
+        survey = SpanSurvey(self._find_keepers(), self._find_aged_sequence(), may_grow=self._may_grow())
+        self._hidden_basis = self._context.core.put_bytes, self.advisor.budget.rolling_from
         is_permitted = bool(await self._read_index(partial(find_permit, state.map, state.volume)))
         start = block.SPAN_PREFIX if is_permitted else b""
         while start:
@@ -168,6 +182,20 @@ class OwnerSpanMerger:
         state.lacks_merge_permit = not is_permitted
         self._expires_at = clock.now() + (GRACE_SECONDS if survey.has_spans_in_grace else math.inf)
         state.overridden_bytes = self._gain_bytes.total()
+        self._hidden, state.hidden_bytes = survey.rank_hidden(), survey.hidden_bytes.total()
+
+    def _may_grow(self) -> bool:
+        """Return True if there is space for merges that only make reads faster."""
+        return not self._context.is_space_tight() and self.advisor.advise() is SpanAdvice.USUAL
+
+    def _find_keepers(self) -> BaseKeepers:
+        table = self._state.chunks
+
+        def is_cloned(chunk: ChunkId) -> bool:
+            entry = table.find(chunk)
+            return entry is None or entry.opened <= table.retained_through
+
+        return BaseKeepers(self._state.retained_sequences(), is_cloned)
 
     def _find_aged_sequence(self) -> int:
         return self._ages.find_aged(self._state.sequence, self._services.clock.now())
@@ -181,7 +209,55 @@ class OwnerSpanMerger:
     async def merge_due(self, packer: ValuePacker) -> None:
         """Merge some of the spans that the last survey found to be mostly overridden or discarded."""
         keys, self._due = self._due[:SPANS_PER_PASS], self._due[SPANS_PER_PASS:]
-        await self._merge(packer, keys, lambda span: span.is_due(may_grow=not self._context.is_space_tight()))
+        await self._merge(packer, keys, lambda span: span.is_due(may_grow=self._may_grow()))
+
+    async def merge_early(self, new_packer: Callable[[], ValuePacker]) -> None:
+        """Replace retained bases with hidden bytes as far as the budget allows, until canceled.
+
+        The packer must wait for space like a client, because its writes free nothing for now.
+        """
+        while True:
+            advice = self.advisor.advise()
+            if advice is SpanAdvice.USUAL or not self._is_enabled:
+                await trio.sleep(SURVEY_POLL_SECONDS)
+                continue
+            if self._is_hidden_outdated():
+                await self.survey(is_forced=True)
+            if not (keys := self._take_hidden(advice)):
+                await trio.sleep(HIDDEN_POLL_SECONDS)
+                continue
+            packer = self._early_packer = self._early_packer or new_packer()
+            before, self._is_merging_early = packer.moved_bytes, True
+            try:
+                await self._merge(packer, keys, partial(self._prepare_early, advice))
+            except BlockStoreError as error:
+                log.info("early_merge_postponed volume=%d why=%s", self._state.volume, error)
+                await trio.sleep(SURVEY_IDLE_SECONDS)
+            finally:
+                self._is_merging_early = False
+                self.advisor.merged_bytes += packer.moved_bytes - before
+
+    def _is_hidden_outdated(self) -> bool:
+        """Return True if enough bytes were written, or if a snapshot has expired in a pause."""
+        if self._hidden_basis is None:
+            return True
+        put_bytes, rolling_from = self._hidden_basis
+        n_blocks = (self._context.core.put_bytes - put_bytes) // block.BLOCK_BYTES
+        has_expired = self.advisor.budget.rolling_from > rolling_from
+        is_rested = self._services.clock.now() - self.surveyed_at >= SURVEY_RETRY_SECONDS
+        return has_expired and (is_rested or n_blocks >= HIDDEN_CHANGES * self._state.map.n_live)
+
+    def _take_hidden(self, advice: SpanAdvice) -> list[bytes]:
+        keys: list[bytes] = []
+        share_min, hidden = HIDDEN_SHARE_MIN.get(advice, math.inf), self._hidden
+        while hidden and hidden[-1][0] >= share_min and len(keys) < SPANS_PER_APPEND:
+            keys.append(hidden.pop()[1].key)
+        return sorted(keys)
+
+    def _prepare_early(self, advice: SpanAdvice, span: OverriddenSpan) -> bool:
+        """Choose how to replace the span's base, and return False if that would not pay back."""
+        span.must_split = advice is SpanAdvice.SPLIT
+        return span.keeper > self.advisor.budget.rolling_from and span.hidden_bytes > 0
 
     async def merge_moving(
         self, packer: ValuePacker, keys: Sequence[bytes], chunks: Collection[ChunkId]
@@ -215,11 +291,10 @@ class OwnerSpanMerger:
         """Return the permit and the spans that may be merged, as of one point in time."""
         self._follow_snapshots()
         state, aged, spans = self._state, self._find_aged_sequence(), list[OverriddenSpan]()
+        keepers, is_short = self._find_keepers(), self._context.is_space_short()
         for key in keys:
             states, _ = state.map.states_from(key, sys.maxsize, key + b"\xff\xff")
-            span = assemble_span(
-                states, state.volume, state.newest_seen, is_short=self._context.is_space_short()
-            )
+            span = assemble_span(states, keepers, is_short=is_short)
             if span is not None and not span.is_in_grace(aged):
                 spans.append(span)
         return find_permit(state.map, state.volume), spans
@@ -241,6 +316,8 @@ class OwnerSpanMerger:
                 chunk = span.base.extents[0].chunk
                 if await self._read_index(partial(self._state.map.find, span.key)) == span.base:
                     self._expire_soon()
+                elif span.is_base_retained:
+                    self._state.hidden_bytes = max(0, self._state.hidden_bytes - span.hidden_bytes)
                 elif gained := min(span.gain_bytes, self._gain_bytes[chunk]):
                     self._gain_bytes[chunk] -= gained
                     self._state.overridden_bytes -= gained

@@ -31,6 +31,7 @@ from blockstore.volume.journal.owner_context import OwnerContext
 from blockstore.volume.journal.takeover_driver import seal_members
 from blockstore.volume.journal.writer_driver import JournalDriver
 from blockstore.volume.maintenance.flatten import CloneFlattener
+from blockstore.volume.maintenance.index_survey_driver import IndexReclaimer
 from blockstore.volume.maintenance.packing import ROUND_BYTES_MAX, ChunkSelection, choose_chunks, pins_garbage
 from blockstore.volume.maintenance.packing_driver import ValuePacker
 from blockstore.volume.maintenance.segments import SegmentCollector
@@ -112,13 +113,19 @@ class VolumeMaintenance:
         self._journal, self._checkpointer = journal, checkpointer
         self._packer, self._flattening, self._garbage = packer, flattening, tenure.garbage
         self.packers = [packer]
-        """The packing loop's packer, and that of reclaiming once it exists."""
+        """All packers except that of flattening."""
         self.spans = spans
+        self.index = IndexReclaimer(tenure, checkpointer)
         self.segments = SegmentCollector(tenure)
         self._seen_records, self._changed_at = 0, self._services.clock.now()
         """The last observed number of journal records, and when it changed."""
         self._n_passes = 0  # Packing and cleanup passes in progress.
         self._has_purge_left = False
+
+    @property
+    def advanced_at(self) -> float:
+        """When a survey or a merge of runs last advanced."""
+        return max(self.spans.surveyed_at, self.index.surveyed_at, self._checkpointer.merged_at)
 
     def has_work(self) -> bool:
         """Return True if a loop is working, or would find work if no further request arrived."""

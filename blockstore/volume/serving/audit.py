@@ -141,7 +141,7 @@ def is_restore(message: VolumeCall, kind: str, sessions: SessionTable) -> bool:
         return isinstance(op, Restore)
     for mutation in op.mutations:
         if mutation.at and (
-            mutation.source == mutation.key or (kind == "tree" and _is_name(mutation.key, kind))
+            mutation.source == mutation.key or (kind == "tree" and is_name(mutation.key, kind))
         ):
             return True
     if kind != "block":
@@ -179,19 +179,19 @@ def find_deleted_names(change: object, kind: str) -> list[bytes]:
     elif isinstance(change, WriteMany | AuditedBatchRecord):
         keys = _deleted_keys(change.changes)
     elif isinstance(change, ChangeKeys | AuditedChangeRecord):
-        renamed = {mutation.source for mutation in change.mutations if _is_name(mutation.key, kind)}
+        renamed = {mutation.source for mutation in change.mutations if is_name(mutation.key, kind)}
         written = [mutation for mutation in change.mutations if not mutation.source]
         keys = (key for key in _deleted_keys(written) if key not in renamed)
     elif isinstance(change, ChangeVersions | AuditedVersionsRecord):
         keys = (object_key(step.key) for step in change.steps if step.action in ("mark", "delete"))
-    return [key for key in keys if _is_name(key, kind)]
+    return [key for key in keys if is_name(key, kind)]
 
 
 def _deleted_keys(changes: Iterable[KeyWrite | KeyMutation]) -> Iterator[bytes]:
     return (change.key for change in changes if change.meta is None)
 
 
-def _is_name(key: bytes, kind: str) -> bool:
+def is_name(key: bytes, kind: str) -> bool:
     """Return True if the key is a name that users see."""
     return key.startswith(_ENTRY_PREFIX) if kind == "tree" else not key.startswith(HIDDEN)
 

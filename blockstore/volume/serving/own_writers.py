@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from blockstore.chunk.client import DataWriter, RequestGrant
 from blockstore.codec.messages import Placement
@@ -31,10 +31,18 @@ class OwnWriters:
         writer = self._new_writer(self._records.grant_packed)
         return ValuePacker(self._context, writer, may_go_on, before_move=before_move)
 
-    def new_targeted_writer(self, find_target: Callable[[], tuple[Placement, bool]]) -> DataWriter:
+    def new_paced_packer(self, wait_for_space: Callable[[int], Awaitable[None]]) -> ValuePacker:
+        """Create a packer that pauses only when a client's write would."""
+        packer = ValuePacker(self._context, self._new_writer(self._records.grant_packed), is_urgent=True)
+        packer.wait_for_space = wait_for_space
+        return packer
+
+    def new_targeted_writer(
+        self, find_target: Callable[[], tuple[Placement, bool]], purpose: str
+    ) -> DataWriter:
         """Create a writer that asks for the placement of each chunk, and whether it uses the reserve."""
         records = self._records
-        return self._new_writer(lambda finished, *_: records.grant_at(finished, *find_target()))
+        return self._new_writer(lambda finished, *_: records.grant_at(finished, *find_target(), purpose))
 
     def _new_writer(self, grant: RequestGrant) -> DataWriter:
         services = self._context.services

@@ -70,7 +70,7 @@ class RetentionTally:
     ) -> None:
         """Begin a scan. `clones` has the names of the clones that need each anchor."""
         self._table, self._name, self._policy = state.chunks, name, policy
-        self._published = state.role.published
+        self._state, self._published = state, state.role.published
         self._snapshots = sorted(state.snapshots.values(), key=lambda snapshot: snapshot.sequence)
         self._sequences = [snapshot.sequence for snapshot in self._snapshots]
         anchors = sorted((anchor.until, key) for key, anchor in state.anchors.items() if key in clones)
@@ -114,7 +114,8 @@ class RetentionTally:
             opened, n_bytes = since, extent.length * self._policy.n // self._policy.k
         elif (entry := self._table.find(extent.chunk)) is not None:
             # If a chunk has more live bytes than data, copies under other keys keep that part of it.
-            unshared = min(1.0, max(0.0, 2 - entry.live_bytes / max(1, entry.data_bytes)))
+            live_bytes = self._state.find_distinct_bytes(extent.chunk, entry)
+            unshared = min(1.0, max(0.0, 2 - live_bytes / max(1, entry.data_bytes)))
             opened = entry.opened
             n_bytes = round(unshared * extent.length * len(entry.placement.disks) / entry.placement.k)
         else:

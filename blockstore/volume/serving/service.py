@@ -102,9 +102,11 @@ from blockstore.volume.journal.writer import Journal
 from blockstore.volume.journal.writer_driver import JournalDriver
 from blockstore.volume.lsm.block_cache import HeldBlocks
 from blockstore.volume.lsm.sorted_run import BlocksMissing
+from blockstore.volume.maintenance.clone_compaction import CloneCompactor
 from blockstore.volume.maintenance.clones import CloneManager
 from blockstore.volume.maintenance.deleted_parent import remove_when_unneeded
 from blockstore.volume.maintenance.flatten import CloneFlattener
+from blockstore.volume.maintenance.packing_driver import ValuePacker
 from blockstore.volume.maintenance.parity_check import ParityCheckTask
 from blockstore.volume.maintenance.reclaiming import VolumeReclaimer
 from blockstore.volume.maintenance.repair import RepairDriver
@@ -279,7 +281,12 @@ class VolumeService:
         )
         self._reclaimer = VolumeReclaimer(tenure, self.journal, self.maintenance, self._writers, this)
         self._nursery: trio.Nursery | None = None
-        self._clones = CloneManager(tenure, self.checkpointer, self.maintenance.checkpoint, self.journal.wake)
+        compactor = CloneCompactor(
+            tenure, self.maintenance, self._reclaimer, weak_callback(self._new_paced_packer)
+        )
+        self._clones = CloneManager(
+            tenure, self.checkpointer, self.maintenance.checkpoint, self.journal.wake, compactor
+        )
         self.repair = RepairDriver(
             tenure, self.checkpointer, self.journal.abandon_chunk, leave_to, self._fork_rng()
         )
@@ -341,6 +348,10 @@ class VolumeService:
             self._nursery = nursery
             self._services.space.add(self.record.volume, self._reclaimer)
 
+    def _new_paced_packer(self) -> ValuePacker:
+        self.maintenance.packers.append(self._writers.new_paced_packer(self._space.wait_to_copy))
+        return self.maintenance.packers[-1]
+
     @property
     def is_awake(self) -> bool:
         return self.activity.phase is Phase.AWAKE
@@ -367,6 +378,9 @@ class VolumeService:
         nursery.start_soon(upkeep.segments.run)
         if self.record.kind == "block":
             nursery.start_soon(upkeep.spans.run)
+            nursery.start_soon(upkeep.spans.merge_early, self._new_paced_packer)
+        elif self.record.kind == "tree":
+            nursery.start_soon(upkeep.index.run, upkeep.spans.advisor)
         nursery.start_soon(self._usage.run)
         nursery.start_soon(self._clones.run)
         nursery.start_soon(self._flattening.run)
@@ -474,7 +488,8 @@ class VolumeService:
         if self.core.is_pending(message.request):
             times.append(self.journal.moved_at)
             if isinstance(message.op, SnapshotClone):
-                times.append(self._writers.moved_at)
+                times += self._writers.moved_at, self._clones.compactor.moved_at
+                times.append(self._services.space.pressure.find_progress())
         elif self._services.space.is_holding((message.volume, message.request)):
             times.append(self._services.space.pressure.find_progress())
         return max(times)
@@ -724,6 +739,7 @@ class VolumeService:
         # A put without a value refers to bytes that the disks have already accepted.
         if self.journal.is_full and adds_data(record) and value is not None:
             raise self._context.no_space()
+        self._space.admit_entries(message.op)
         self.maintenance.check_journal_space()
         self.schedule.before_change()
         if self._promises is not None and (promise := self._promises.renew(self._services.clock.now(), wall)):
@@ -771,7 +787,7 @@ class VolumeService:
                 self.state.chunks, self._policy, self.record.epoch, topology_of(self._services.control.views)
             ),
             "fragments_to_repair": self.repair.core.n_to_repair,
-            "merges_early": int(self._context.should_merge_early()),
+            **self.maintenance.spans.advisor.stats(),
             "map_blocks_fetched": self._blocks.n_fetched,
             "map_keys_merged": n_merged,
             "map_keys_to_merge": n_to_merge,

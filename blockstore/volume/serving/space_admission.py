@@ -8,6 +8,7 @@ from functools import partial
 import trio
 
 from blockstore.codec.messages import (
+    ABSENT,
     ChangeKeys,
     ChangeVersions,
     Delete,
@@ -22,7 +23,7 @@ from blockstore.codec.messages import (
 )
 from blockstore.config import APPEND_BYTES_MAX
 from blockstore.errors import BlockStoreError
-from blockstore.ids import ChunkId, DiskId
+from blockstore.ids import ChunkId, DiskId, KiB
 from blockstore.placement.policy import Policy
 from blockstore.volume.chunks.entry import RUN
 from blockstore.volume.chunks.node_services import OwnerServices
@@ -32,12 +33,17 @@ from blockstore.volume.chunks.pressure_driver import OnAdmitted
 from blockstore.volume.journal.owner_context import OwnerContext
 from blockstore.volume.journal.writer import RECORD_BYTES
 from blockstore.volume.journal.writer_driver import JournalDriver, is_full
+from blockstore.volume.serving.audit import is_name
+
+FULL_ENTRY_BYTES_MAX = 64 * KiB
+"""The entries without values that a volume accepts on a full store. They use the reserve for deletes."""
 
 
 class SpaceAdmission:
     def __init__(self, context: OwnerContext, journal: JournalDriver) -> None:
         self._context, self._journal, self._services = context, journal, context.services
         self._full = frozenset[DiskId]()
+        self._full_entry_bytes = 0
 
     def hold(self, message: VolumeCall, payload_bytes: int, on_admitted: OnAdmitted) -> bool:
         """Return True if the request waits for space. One that adds no data, such as a delete, never does."""
@@ -50,10 +56,12 @@ class SpaceAdmission:
             extents = [extent for value in values for extent in value.extents]
             n_bytes = (
                 payload_bytes
-                + RECORD_BYTES * len(values)
+                + _count_entry_bytes(values)
                 + sum(part.length for part in extents) // self._context.policy.k
             )
             find_need = partial(self._find_write_need, {extent.chunk for extent in extents}, n_bytes)
+        elif (n_bytes := self._count_new_entry_bytes(message.op)) and not self._fits_full_store(n_bytes):
+            find_need = partial(self._find_write_need, (), n_bytes)
         else:
             self._services.space.overtake(key, changed)
             return False
@@ -61,6 +69,23 @@ class SpaceAdmission:
             return False
         core.keep_alive(request.session, self._services.clock.now())
         return self._services.space.hold(key, find_need, on_admitted, payload_bytes, changed or frozenset())
+
+    def admit_entries(self, op: object) -> None:
+        """Raise `NoSpace` if the store is full, and the request adds too many entries without values."""
+        if not self._journal.is_full:
+            self._full_entry_bytes = 0
+        elif n_bytes := self._count_new_entry_bytes(op):
+            if not self._fits_full_store(n_bytes):
+                raise self._context.no_space()
+            self._full_entry_bytes += n_bytes
+
+    def _fits_full_store(self, n_bytes: int) -> bool:
+        return self._journal.is_full and self._full_entry_bytes + n_bytes <= FULL_ENTRY_BYTES_MAX
+
+    def _count_new_entry_bytes(self, op: object) -> int:
+        if not self._services.space.pressure.short and not self._journal.is_full:
+            return 0
+        return _count_entry_bytes(_empty_entries_of(op, self._context.record.kind))
 
     async def wait_to_merge(self, n_bytes: int) -> None:
         """Wait until a merge of runs may write `n_bytes`, or for as long as a client's write would."""
@@ -139,6 +164,20 @@ def _changed_keys(op: object) -> frozenset[bytes] | None:
             return frozenset((op.key, *op.deletes))
         case _:
             return None if isinstance(op, Restore | ChangeVersions) else frozenset()
+
+
+def _count_entry_bytes(entries: Sequence[Put | KeyWrite | KeyMutation]) -> int:
+    return sum(RECORD_BYTES + len(entry.key) + len(entry.meta or b"") for entry in entries)
+
+
+def _empty_entries_of(op: object, kind: str) -> Sequence[KeyWrite | KeyMutation]:
+    """Return the names that a request adds without values, unless it also deletes a key."""
+    entries: Sequence[KeyWrite | KeyMutation] = ()
+    if isinstance(op, WriteMany) and kind == "bucket" and all(each.meta is not None for each in op.changes):
+        entries = op.changes
+    elif isinstance(op, ChangeKeys) and all(each.meta is not None or each.source for each in op.mutations):
+        entries = [each for each in op.mutations if kind == "tree" and each.expected == ABSENT]
+    return [entry for entry in entries if not entry.size and is_name(entry.key, kind)]
 
 
 def _values_of(op: object) -> Sequence[Put | KeyWrite | KeyMutation]:

@@ -16,7 +16,6 @@ from blockstore.codec.messages import OwnedSpace, Placement
 from blockstore.ids import ChunkId, DiskId, VolumeId
 from blockstore.runtime.loop.slices import Sliced
 from blockstore.volume.chunks.entry import DATA, RUN
-from blockstore.volume.chunks.table import ChunkTable
 from blockstore.volume.chunks.victims import LIVE_SHARE_MAX
 from blockstore.volume.journal.state import VolumeState
 
@@ -35,12 +34,15 @@ class _ChunkSums(msgspec.Struct):
     garbage: int = 0
 
 
-def _count_chunk(table: ChunkTable, chunk: ChunkId, by_placement: defaultdict[Placement, _ChunkSums]) -> None:
+def _count_chunk(
+    state: VolumeState, chunk: ChunkId, by_placement: defaultdict[Placement, _ChunkSums]
+) -> None:
+    table = state.chunks
     entry = table.find(chunk)
     if entry is None or entry.purpose == RUN:
         return
     sums, size = by_placement[entry.placement], entry.data_bytes
-    referenced = min(max(entry.live_bytes, 0), size)  # Copies within a volume count their bytes repeatedly.
+    referenced = min(max(state.find_distinct_bytes(chunk, entry), 0), size)  # Copies count repeatedly.
     sums.referenced += referenced
     if entry.opened <= table.retained_through:
         sums.cloned += size - referenced
@@ -57,12 +59,13 @@ def measure_volume(state: VolumeState, *, is_bucket: bool) -> Sliced[list[OwnedS
     """
     by_placement = defaultdict[Placement, _ChunkSums](_ChunkSums)
     for n_read, chunk in enumerate(state.chunks.walk(), 1):
-        _count_chunk(state.chunks, chunk, by_placement)
+        _count_chunk(state, chunk, by_placement)
         if not n_read % SURVEY_STEP_CHUNKS:
             yield
     total = current = max(1, sum(sums.referenced for sums in by_placement.values()))
     if state.snapshots and state.map.usage.is_known:
         current = min(total, state.map.usage.n_bytes)
+        current -= min(current, state.hidden_bytes)
     overridden = min(current, state.overridden_bytes)
     live, retained, reclaimable = Counter[DiskId](), Counter[DiskId](), Counter[DiskId]()
     for n_read, (placement, sums) in enumerate(by_placement.items(), 1):
@@ -73,15 +76,27 @@ def measure_volume(state: VolumeState, *, is_bucket: bool) -> Sliced[list[OwnedS
             reclaimable[disk] += round((sums.garbage + share * overridden) / placement.k)
         if not n_read % SURVEY_STEP_CHUNKS:
             yield
+    runs = [run.info for run in state.map.runs if state.dead_index_bytes and not run.info.as_of]
+    dead_share = min(1.0, state.dead_index_bytes / max(1, sum(run.size for run in runs)))
+    for run in runs:
+        for placement in run.placements.values():
+            n_bytes = round(dead_share * run.size / len(run.placements))
+            reclaimable.update(dict.fromkeys(filter(None, placement.disks), n_bytes))
     return [
-        OwnedSpace(disk, n_bytes, retained[disk], reclaimable[disk], is_bucket * (n_bytes + retained[disk]))
-        for disk, n_bytes in live.items()
+        OwnedSpace(disk, live[disk], retained[disk], n_bytes, is_bucket * (live[disk] + retained[disk]))
+        for disk, n_bytes in reclaimable.items()
     ]
 
 
 def _version_of(state: VolumeState) -> Hashable:
     """Return a value that changes with the estimate. Purging frees bytes without a journal record."""
-    return state.sequence, state.overridden_bytes, state.map.usage.is_known, *state.chunks.totals().values()
+    estimates = (
+        state.overridden_bytes,
+        state.hidden_bytes,
+        state.dead_index_bytes,
+        state.count_distinct_bytes(),
+    )
+    return state.sequence, *estimates, state.map.usage.is_known, *state.chunks.totals().values()
 
 
 class _SurveyedVolume(msgspec.Struct):

@@ -129,18 +129,21 @@ class RecordSubmitter:
         return await self._grant_own(self._policy, PACKED, finished, avoid)
 
     async def grant_at(
-        self, finished: tuple[tuple[ChunkId, int], ...], placement: Placement, needs_reserve: bool
+        self,
+        finished: tuple[tuple[ChunkId, int], ...],
+        placement: Placement,
+        needs_reserve: bool,
+        purpose: str,
     ) -> Granted:
-        """Allocate a chunk for packed values on the disks whose workspace a pass has leased."""
+        """Allocate a chunk for packed values or runs on the disks whose workspace a pass has leased."""
         if not self._services.live_disks().issuperset(filter(None, placement.disks)):
             raise Unavailable("a disk went offline while its space was being reclaimed")
         request, chunk = self._journal.core.own_request(), self._owner.allocator.next_chunk()
         self._owner.finish_granted(request.session, finished)
-        capacity = min(
-            CHUNK_BYTES_MAX // placement.k, RESERVE_CHUNK_BYTES if needs_reserve else SHORT_CHUNK_BYTES
-        )
+        vital_bytes = RESERVE_RUN_BYTES if purpose == RUN else RESERVE_CHUNK_BYTES
+        capacity = min(CHUNK_BYTES_MAX // placement.k, vital_bytes if needs_reserve else SHORT_CHUNK_BYTES)
         result = await self.applied(
-            request, ChunkOpenedRecord(request, request.number, chunk, placement, capacity, PACKED)
+            request, ChunkOpenedRecord(request, request.number, chunk, placement, capacity, purpose)
         )
         assert isinstance(result, Granted)
         return result

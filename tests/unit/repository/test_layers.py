@@ -131,11 +131,11 @@ PURE_MODULES = {
     """,
     "volume/lsm": "*",
     "volume/versions": "*",
-    "volume/maintenance": "owner_affinity packing spans",
+    "volume/maintenance": "index_survey merge_budget owner_affinity packing spans",
     "volume/memory": "budget cache_pool chunk_keys shares",
     "volume/serving": """
         audit authorization hibernation history hosting listing lookups owner_lease pacing promises published
-        cache_leases read_leases requests settings space_survey stats watch
+        cache_leases read_leases requests retention settings space_survey stats watch
     """,
 }
 """The modules that perform no I/O, by folder. `*` stands for all modules of the folder itself."""

@@ -106,5 +106,6 @@ def world_of(control: FakeControlPlane, **parts: Any) -> OwnerServices:
     blocks = SimpleNamespace(evict_obsolete=lambda: False)
     parts.setdefault("space", SpaceCoordinator(ME, clock, None, None, frozenset))
     parts.setdefault("floors", FloorRecorder(control, clock))
+    parts.setdefault("retained", {})
     world = {"me": ME, "control": control, "clock": clock, "rng": rng, "blocks": blocks, **parts}
     return cast("OwnerServices", SimpleNamespace(**world))

@@ -9,6 +9,7 @@ from typing import Any
 from unittest.mock import patch
 
 from blockstore.codec.files.fragment_file import DATA_START
+from blockstore.ids import MiB
 from blockstore.models.block import BLOCK_BYTES
 from blockstore.models.write_scheduler import WriteClass
 from blockstore.node.disk import allocation
@@ -21,6 +22,8 @@ from tests.support.simulator.disk_content import PAGE_BYTES
 DIVISOR = 32
 BLOCKS_PER_SPAN = 16
 SPAN_BYTES = BLOCKS_PER_SPAN * BLOCK_BYTES
+SNAPSHOT_BYTES = 16 * MiB // DIVISOR
+"""A rolling snapshot is renewed after this many bytes were written to its volume."""
 SMALL_SPANS: dict[str, Any] = {
     "BLOCKS_PER_SPAN": BLOCKS_PER_SPAN,
     "SPAN_BYTES": SPAN_BYTES,
@@ -35,6 +38,10 @@ SMALL_SPANS: dict[str, Any] = {
     "SMALL": WriteClass(8, BLOCKS_PER_SPAN // 2),
     "SPANS": WriteClass(2 * BLOCKS_PER_SPAN, 2 * BLOCKS_PER_SPAN),
     "SPANS_PER_APPEND": 2,
+    "BLOCKS_MAX": BLOCKS_PER_SPAN // 2,
+    "EARLY_BLOCKS_MIN": 3,
+    "EARLY_BLOCKS_MAX": 5,
+    "SPLIT_BLOCKS_MIN": 1,
 }
 """A span has fewer blocks, so that a chunk still holds many spans."""
 DIVIDED = {
@@ -56,14 +63,18 @@ DIVIDED = {
 """The constants to divide, by module. File headers and index entries keep their sizes."""
 
 
-@contextmanager
-def scaled_down(overrides: dict[str, int | float]) -> Generator[None]:
-    """Divide the sizes that concern space, and apply `overrides`, for the duration of the block."""
-    sizes: dict[str, Any] = {
+def find_scaled_sizes() -> dict[str, Any]:
+    return {
         name: getattr(sys.modules[f"blockstore.{module}"], name) // DIVISOR
         for module, names in DIVIDED.items()
         for name in names
     }
+
+
+@contextmanager
+def scaled_down(overrides: dict[str, int | float]) -> Generator[None]:
+    """Divide the sizes that concern space, and apply `overrides`, for the duration of the block."""
+    sizes = find_scaled_sizes()
     initial_ranges = allocation.INITIAL_RANGES[0], (DATA_START, DATA_START + PAGE_BYTES)
     sizes |= {
         "GROWTH_STEPS": tuple((size // DIVISOR, step // DIVISOR) for size, step in allocation.GROWTH_STEPS),

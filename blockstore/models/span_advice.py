@@ -1,0 +1,45 @@
+"""An owner's advice on overridden spans, and a writer's copy of it. See docs/design/merging.md."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import Enum
+
+ADVICE_SECONDS = 1.0
+ADVISED_REWRITES_MAX = 8
+"""A writer asks again after this many rewrites, which use up the owner's budget."""
+
+
+class SpanAdvice(Enum):
+    """What an owner wants done with overridden spans. Writers find it in the statistic `span_advice`."""
+
+    USUAL = "usual"
+    MERGE = "merge"  # Earlier than usual.
+    SPLIT = "split"  # Replace bases by their visible blocks, which cannot be overridden.
+    KEEP = "keep"  # Write no new base, because a snapshot would keep the old one.
+
+    @classmethod
+    def from_stats(cls, stats: Mapping[str, object]) -> SpanAdvice:
+        """Return the advice of an owner of any release."""
+        fallback = cls.MERGE if stats.get("merges_early") else cls.USUAL
+        return next((advice for advice in cls if advice.value == stats.get("span_advice")), fallback)
+
+    @property
+    def spares_blocks(self) -> bool:
+        """Whether a span without a base must not get one."""
+        return self in (SpanAdvice.SPLIT, SpanAdvice.KEEP)
+
+
+class CachedAdvice:
+    def __init__(self) -> None:
+        self.advice = SpanAdvice.USUAL
+        self.n_rewrites = 0
+        self._asked_at = float("-inf")
+
+    def try_renew(self, now: float) -> bool:
+        """Return True if the caller must ask the owner. Concurrent writers keep the old advice meanwhile."""
+        is_spent = self.n_rewrites >= ADVISED_REWRITES_MAX and self.advice is not SpanAdvice.USUAL
+        if now - self._asked_at < ADVICE_SECONDS and not is_spent:
+            return False
+        self._asked_at, self.n_rewrites = now, 0
+        return True
