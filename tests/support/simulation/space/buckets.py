@@ -3,29 +3,16 @@
 from __future__ import annotations
 
 import random
-from contextlib import suppress
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable
 
-from blockstore.aio import Bucket, ObjectReader, Snapshot
-from blockstore.errors import AlreadyExists, NotFound, PreconditionFailed
-from blockstore.volume.chunks.entry import OPEN
+from blockstore.aio import Bucket, ObjectReader
+from blockstore.errors import NotFound, PreconditionFailed
 from chaos.history import Bounds, BucketHistory
 from tests.support.simulation.space.plan import SIZE_MIXES, VolumePlan
 from tests.support.simulation.space.scale import DIVISOR
-from tests.support.simulation.space.volume import FilledVolume, SpaceClients
+from tests.support.simulation.space.volume import FilledVolume, KeptState, SpaceClients
 
 OPEN_FILES_MAX = 8
-RETAINED_SHARE_MAX = 0.5
-"""A bucket is cloned only while its chunks take less than this part of the usable share."""
-
-
-@dataclass(slots=True)
-class _KeptState:
-    """A snapshot. Once it has a clone of the same name, `view` reads the clone."""
-
-    name: str
-    bounds: Bounds
-    view: Snapshot | Bucket | None = None
 
 
 class FilledBucket(FilledVolume):
@@ -37,10 +24,7 @@ class FilledBucket(FilledVolume):
         self._present: list[str] = []  # The objects that may exist, and that no writer is changing.
         self._charges: dict[str, int] = {}
         self._files: list[tuple[str, int, ObjectReader]] = []
-        self._kept: _KeptState | None = None
-        self._pending_floors: dict[str, int] | None = None  # Set while a snapshot is being created.
-        self._retained_bytes = 0
-        self._retained_versions: dict[str, int] = {}  # The versions up to these are in retained chunks.
+        self._pending_floors: dict[str, int] | None = None  # Set while a snapshot or clone is being created.
 
     async def load(self, policy: str, rng: random.Random) -> None:
         self._bucket = await self.clients.store.create_bucket(self.name, policy=policy)
@@ -58,7 +42,11 @@ class FilledBucket(FilledVolume):
         if self.may_grow(size) and rng.random() < 0.95:
             is_new = not self._present or (self.live_bytes < self.target_bytes and rng.random() < 0.7)
             await self._put(self._draw_name(rng) if is_new else self._take_name(rng), size, rng)
-        elif self._present and (self._kept is None or rng.random() < 0.1):
+        elif self._present and (not self.kept_models or rng.random() < 0.1):
+            await self.shrink(rng)
+
+    async def shrink(self, rng: random.Random) -> None:
+        if self._present:
             await self._delete(self._take_name(rng))
 
     def _draw_size(self, rng: random.Random) -> int:
@@ -77,6 +65,7 @@ class FilledBucket(FilledVolume):
         with self.clients.attempt_write(f"a put of {size} bytes to {name}", size, rng):
             await self._bucket.put(name, data)
             self._history.acknowledge(name, version)
+            self.written_bytes += size
         self._charge(name)
         self._present.append(name)
 
@@ -88,81 +77,50 @@ class FilledBucket(FilledVolume):
 
     def _charge(self, *names: str) -> None:
         """Update `live_bytes` with every version of the objects that the store may have to keep."""
+        models = self.kept_models
         for name in names:
             register = self._history.registers[name]
             floor = register.floor if self._pending_floors is None else self._pending_floors.get(name, 0)
-            low, high = self._kept.bounds.get(name, (0, 0)) if self._kept else (0, 0)
-            versions = {*range(floor, register.asked + 1), *range(low, high + 1)}
-            retained = self._retained_versions.get(name, 0)
-            charge = sum(register.sizes[version] or 0 for version in versions if version > retained)
+            versions = set(range(floor, register.asked + 1))
+            for low, high in {bounds.get(name, (0, 0)) for bounds in models}:
+                versions.update(range(low, high + 1))
+            charge = sum(register.sizes[version] or 0 for version in versions)
             self.live_bytes += charge - self._charges.get(name, 0)
             self._charges[name] = charge
 
     # --- snapshots and clones
 
-    async def change_snapshots(self, rng: random.Random) -> None:
-        clients, kept = self.clients, self._kept
-        if kept is None:
-            await self._create_snapshot(f"kept-{rng.getrandbits(32):x}")
-        elif clients.plan.has_clones and not self._retained_bytes and self._may_clone():
-            await self._create_clone(kept)
-        else:
-            kept.view = None
-            await clients.insist(f"deleting {kept.name}", lambda: self._delete_kept(kept))
-            self.live_bytes -= self._retained_bytes
-            self._kept, self._retained_bytes, self._retained_versions = None, 0, {}
-        self._charge(*self._charges)
+    def _charge_all(self) -> None:
+        self._charge(*(name for name, charge in self._charges.items() if charge))
 
-    async def _create_snapshot(self, name: str) -> None:
+    async def _capture(self, operation: Callable[[], Awaitable[None]]) -> Bounds:
         floors = self._pending_floors = self._history.bounds_before()
-        await self.clients.insist(f"snapshot {name}", lambda: self._bucket.snapshot(name, exist_ok=True))
-        self._kept, self._pending_floors = _KeptState(name, self._history.bounds(floors)), None
-        self._kept.view = await self.clients.insist(f"opening {name}", lambda: self._reader.at(name))
-        self.clients.counts["snapshots"] += 1
+        await operation()
+        self._pending_floors = None
+        return self._history.bounds(floors)
 
-    def _find_chunk_bytes(self) -> int | None:
-        """Return the size that the bucket's current chunks can reach, or None if it has no owner."""
-        if (chunks := self.find_chunks()) is None:
-            return None
+    def _count_bytes(self, model: Bounds) -> int:
         return sum(
-            entry.placement.k * (entry.capacity if entry.length == OPEN else entry.length) for entry in chunks
+            max(self._history.registers[name].sizes[version] or 0 for version in range(low, high + 1))
+            for name, (low, high) in model.items()
         )
 
-    def _may_clone(self) -> bool:
-        n_bytes = self._find_chunk_bytes()
-        return n_bytes is not None and n_bytes < RETAINED_SHARE_MAX * self.usable_bytes
+    async def _open(self, name: str) -> Bucket:
+        return await self.clients.second_store.bucket(name)
 
-    async def _create_clone(self, kept: _KeptState) -> None:
-        """Clone the snapshot. The clone retains entire chunks, including their garbage."""
+    async def _delete_volume(self, name: str) -> None:
+        await self.clients.store.delete_bucket(name)
 
-        async def clone() -> Bucket:
-            with suppress(AlreadyExists):
-                await self._bucket.clone(kept.name, kept.name)
-            return await self.clients.second_store.bucket(kept.name)
-
-        self._retain_chunks()
-        kept.view = await self.clients.insist(f"cloning {kept.name}", clone)
-        self._retain_chunks()
-        self.clients.counts["clones"] += 1
-
-    def _retain_chunks(self) -> None:
-        if (n_bytes := self._find_chunk_bytes()) is not None:
-            self.live_bytes += n_bytes - self._retained_bytes
-            self._retained_bytes, self._retained_versions = n_bytes, self._history.bounds_before()
-            self._charge(*self._charges)
-
-    async def _delete_kept(self, kept: _KeptState) -> None:
-        with suppress(NotFound):
-            await self.clients.store.delete_bucket(kept.name)
-        with suppress(NotFound):
-            await self._bucket.delete_snapshot(kept.name)
+    async def _verify_kept(self, kept: KeptState) -> None:
+        await self._check_kept(kept, list(kept.model))
 
     # --- reads
 
     async def read(self, rng: random.Random) -> None:
         with self.clients.attempt(f"a read of {self.name}"):
-            if self._kept is not None and self._kept.bounds and rng.random() < 0.5:
-                await self._check_kept(self._kept, rng.choices(list(self._kept.bounds), k=3))
+            kept = rng.choice([*self._list_kept(), None])
+            if kept is not None and kept.model:
+                await self._check_kept(kept, rng.choices(list(kept.model), k=3))
             elif len(self._files) == OPEN_FILES_MAX:
                 await self._check_file(*self._files.pop(rng.randrange(OPEN_FILES_MAX)))
             elif self._present:
@@ -182,7 +140,7 @@ class FilledBucket(FilledVolume):
             if self._history.registers[name].asked == floor:
                 raise
 
-    async def _check_kept(self, kept: _KeptState, names: list[str]) -> None:
+    async def _check_kept(self, kept: KeptState, names: list[str]) -> None:
         if (view := kept.view) is None:
             return
         try:
@@ -192,7 +150,7 @@ class FilledBucket(FilledVolume):
                 raise
         if kept.view is view:  # Otherwise it was deleted during the read.
             for name, data in zip(names, values, strict=True):
-                self._history.check_snapshot(kept.name, name, kept.bounds, data)
+                self._history.check_snapshot(kept.name, name, kept.model, data)
             self.clients.counts["reads of snapshots and clones"] += len(names)
 
     async def verify(self) -> None:
@@ -202,6 +160,6 @@ class FilledBucket(FilledVolume):
         for name, data in zip(names, await self._reader.read_many(names, missing_ok=True), strict=True):
             history.check(name, history.floor(name), data)
         history.check_listing([info.name async for info in self._reader.list()])
-        if self._kept is not None:
-            await self._check_kept(self._kept, names)
+        for kept in self._list_kept():
+            await self._check_kept(kept, names)
         self.clients.counts["reads"] += history.n_reads

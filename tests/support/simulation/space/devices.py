@@ -8,21 +8,30 @@ from __future__ import annotations
 
 import random
 import struct
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from typing import NamedTuple
 
 import trio
 
-from blockstore.aio import BlockDevice, DeviceSnapshot
+from blockstore.aio import BlockDevice
 from blockstore.errors import NotFound, TakenOver
 from blockstore.models.block import BLOCK_BYTES
 from tests.support.simulation.space.plan import VolumePlan
-from tests.support.simulation.space.scale import BLOCKS_PER_SPAN, SPAN_BYTES
-from tests.support.simulation.space.volume import FilledVolume, SpaceClients
+from tests.support.simulation.space.scale import BLOCKS_PER_SPAN, SNAPSHOT_BYTES, SPAN_BYTES
+from tests.support.simulation.space.volume import FilledVolume, KeptState, SpaceClients
 
 OPERATION_MIXES = ((1, 0, 0), (8, 1, 1), (2, 4, 1), (4, 2, 4), (6, 1, 0))
 """The weights of small writes, writes of entire spans, and discards."""
 TAKEOVER_SHARE = 0.002
+USABLE_SHARE, SHARE_WITH_HISTORY = 0.7, 0.6
+"""The second share applies to more than one rolling snapshot (docs/operating/sizing.md)."""
+
+
+class _DeviceState(NamedTuple):
+    tags: list[list[int]]  # The possible tags of each block.
+    overridden: list[int]
+    """The bytes of each base that may have been overridden. Rolling snapshots are not charged for them."""
 
 
 def _content(number: int, tag: int) -> bytes:
@@ -34,11 +43,14 @@ def _blocks_of(span: int) -> range:
 
 
 class FilledDevice(FilledVolume):
-    usable_share = 0.7
-
     def __init__(self, clients: SpaceClients, name: str, plan: VolumePlan) -> None:
+        n_rolling = clients.plan.n_rolling * clients.plan.has_snapshots
+        self.usable_share = SHARE_WITH_HISTORY if n_rolling > 1 else USABLE_SHARE
         super().__init__(clients, name, plan)
-        self._n_spans = int(self.target_bytes * (0.8 if clients.plan.has_snapshots else 1)) // SPAN_BYTES
+        size = self.target_bytes * (0.8 if clients.plan.has_snapshots else 1)
+        if n_rolling:
+            size = max(self.target_bytes / 2, self.target_bytes - (n_rolling + 1) * SNAPSHOT_BYTES)
+        self._n_spans = int(size) // SPAN_BYTES
         self._blocks = range(self._n_spans * BLOCKS_PER_SPAN)
         self._tags = [[0] for _ in self._blocks]
         self._floors = [0 for _ in self._blocks]  # The index of each block's last acknowledged tag.
@@ -46,8 +58,7 @@ class FilledDevice(FilledVolume):
         self._charges = [0] * self._n_spans
         self._busy_spans: set[int] = set()
         self._writer_change = trio.Lock()  # No write begins while it is held.
-        self._snapshot: DeviceSnapshot | None = None
-        self._snapshot_tags: list[list[int]] = []
+        self._overriding: list[set[int]] = [set() for _ in self._charges]  # Since the last write of a base.
 
     async def load(self, policy: str, rng: random.Random) -> None:
         size = self._n_spans * SPAN_BYTES
@@ -74,10 +85,14 @@ class FilledDevice(FilledVolume):
             n_blocks = rng.randint(1, BLOCKS_PER_SPAN if kind == "discard" else BLOCKS_PER_SPAN // 2)
             await self._change(self._blocks[start : start + n_blocks], rng, is_discard=kind == "discard")
 
+    async def shrink(self, rng: random.Random) -> None:
+        await self._change(_blocks_of(rng.randrange(self._n_spans)), rng, is_discard=True)
+
     async def _change(self, blocks: range, rng: random.Random, *, is_discard: bool = False) -> None:
         spans, writer = {number // BLOCKS_PER_SPAN for number in blocks}, self._writer
-        growth = sum(SPAN_BYTES - self._charges[span] for span in spans)
-        if spans & self._busy_spans or (growth and not self.may_grow(growth)):
+        growth = sum(max(0, SPAN_BYTES - self._charges[span]) for span in spans)
+        growth += len(blocks) * BLOCK_BYTES * bool(self.kept_models)
+        if spans & self._busy_spans or (growth and not is_discard and not self.may_grow(growth)):
             return
         self._busy_spans |= spans
         self._n_writes += 1
@@ -88,6 +103,7 @@ class FilledDevice(FilledVolume):
         )
         for number in blocks:
             self._tags[number].append(tag)
+            self._overriding[number // BLOCKS_PER_SPAN].add(number)
         self._charge(*spans)
         with self.clients.attempt_write(
             f"writing tag {tag} to {blocks} of {self.name}", n_bytes * bool(tag), rng
@@ -103,14 +119,24 @@ class FilledDevice(FilledVolume):
             else:
                 for number in blocks:
                     self._floors[number] = len(self._tags[number]) - 1
+                for span in spans:
+                    if {_blocks_of(span)[0], _blocks_of(span)[-1]} <= set(blocks):
+                        self._overriding[span].clear()
+                self.written_bytes += n_bytes * bool(tag)
         self._charge(*spans)
         self._busy_spans -= spans
 
     def _charge(self, *spans: int) -> None:
         """Update `live_bytes`. Discards free space only once they cover half of a span."""
+        models: list[_DeviceState] = self.kept_models
         for span in spans:
-            n_blocks = sum(any(self._tags[number][self._floors[number] :]) for number in _blocks_of(span))
-            charge = SPAN_BYTES if n_blocks > BLOCKS_PER_SPAN // 2 else n_blocks * BLOCK_BYTES
+            n_blocks = n_versions = 0
+            for number in _blocks_of(span):
+                views = [self._tags[number][self._floors[number] :], *(each.tags[number] for each in models)]
+                versions = {tuple(tags) for tags in views if any(tags)}
+                n_blocks, n_versions = n_blocks + bool(versions), n_versions + len(versions)
+            n_holes = BLOCKS_PER_SPAN - n_blocks if n_blocks > BLOCKS_PER_SPAN // 2 else 0
+            charge = (n_versions + n_holes) * BLOCK_BYTES + sum(each.overridden[span] for each in models)
             self.live_bytes += charge - self._charges[span]
             self._charges[span] = charge
 
@@ -126,47 +152,58 @@ class FilledDevice(FilledVolume):
             clients.watch.accuse(f"the previous writer of {self.name} can still write")
         clients.counts["takeovers of devices"] += 1
 
-    # --- snapshots
+    # --- snapshots and clones
 
-    async def change_snapshots(self, rng: random.Random) -> None:
+    def _wants_clone(self, rng: random.Random) -> bool:
+        return not self.clients.plan.n_rolling and super()._wants_clone(rng)
+
+    def _charge_all(self) -> None:
+        self._charge(*range(self._n_spans))
+
+    async def _capture(self, operation: Callable[[], Awaitable[None]]) -> _DeviceState:
         async with self._writer_change:
             while self._busy_spans:  # noqa: ASYNC110
                 await trio.sleep(0.01)
-            if self._snapshot is None:
-                await self._create_snapshot(f"kept-{rng.getrandbits(32):x}")
-                return
-            if rng.random() < 0.5:
-                await self._roll_back(self._snapshot.name)
-            self._snapshot = None
-            await self.clients.insist("deleting snapshots", self._delete_snapshots)
-            self.live_bytes = sum(self._charges)
-            self._charge(*range(self._n_spans))
+            is_charged = not self.clients.plan.n_rolling
+            state = _DeviceState(
+                [tags[floor:] for tags, floor in zip(self._tags, self._floors, strict=True)],
+                [len(blocks) * BLOCK_BYTES * is_charged for blocks in self._overriding],
+            )
+            self.live_bytes += sum(state.overridden)
+            await operation()
+            self.live_bytes -= sum(state.overridden)
+            return state
 
-    def _charge_all_stored(self) -> None:
-        """Count every referenced byte, because a snapshot also keeps the overridden parts of bases."""
-        if (chunks := self.find_chunks()) is not None:
-            self.live_bytes, self._charges = sum(entry.live_bytes for entry in chunks), [0] * self._n_spans
+    def _count_bytes(self, model: _DeviceState) -> int:
+        return self._n_spans * SPAN_BYTES + sum(model.overridden)
 
-    async def _create_snapshot(self, name: str) -> None:
-        self._snapshot_tags = [tags[floor:] for tags, floor in zip(self._tags, self._floors, strict=True)]
-        self._charge_all_stored()
-        self._snapshot = await self.clients.insist(name, lambda: self._reader.snapshot(name, exist_ok=True))
-        self._charge_all_stored()
-        self.clients.counts["snapshots"] += 1
+    async def _open(self, name: str) -> BlockDevice:
+        return await self.clients.second_store.block_device(name)
 
-    async def _roll_back(self, name: str) -> None:
+    async def _delete_volume(self, name: str) -> None:
+        await self.clients.store.delete_block_device(name)
+
+    async def _use_last_snapshot(self, rng: random.Random) -> None:
+        await super()._use_last_snapshot(rng)
+        if rng.random() < 0.5:
+            clients, snapshot = self.clients, self.snapshots[-1]
+            before = await self._capture(lambda: self._roll_back(snapshot))
+            listed = await clients.insist("listing snapshots", self._reader.snapshots)
+            self.snapshots += [KeptState(each.name, before) for each in listed if each.name != snapshot.name]
+
+    async def _roll_back(self, snapshot: KeptState) -> None:
         floors = [len(tags) for tags in self._tags]
-        for tags, restored in zip(self._tags, self._snapshot_tags, strict=True):
+        for tags, restored in zip(self._tags, snapshot.model.tags, strict=True):
             tags.extend(restored)
-        self._charge_all_stored()  # The rollback takes a safety snapshot.
-        await self.clients.insist(f"a rollback of {self.name}", lambda: self._writer.rollback(name))
+        await self.clients.insist(f"a rollback of {self.name}", lambda: self._writer.rollback(snapshot.name))
         self._floors = floors
+        for span, n_bytes in enumerate(snapshot.model.overridden):
+            self._overriding[span] = set(_blocks_of(span)[: n_bytes // BLOCK_BYTES])
         self.clients.counts["rollbacks"] += 1
 
-    async def _delete_snapshots(self) -> None:
-        for snapshot in await self._reader.snapshots():
-            with suppress(NotFound):
-                await self._reader.delete_snapshot(snapshot.name)
+    async def _verify_kept(self, kept: KeptState) -> None:
+        for start in self._blocks[::256]:
+            await self._check_kept(kept, self._blocks[start : start + 256])
 
     # --- reads
 
@@ -175,23 +212,24 @@ class FilledDevice(FilledVolume):
         blocks = self._blocks[start : start + rng.randint(1, 2 * BLOCKS_PER_SPAN)]
         with self.clients.attempt(f"a read of {self.name}"):
             await self._check_current(rng.choice((self._writer, self._reader)), blocks)
-            await self._check_snapshot(blocks)
+            if kept := self._list_kept():
+                await self._check_kept(rng.choice(kept), blocks)
 
     async def _check_current(self, device: BlockDevice, blocks: range) -> None:
         floors = {number: self._floors[number] for number in blocks}
         data = await device.read(blocks[0] * BLOCK_BYTES, len(blocks) * BLOCK_BYTES)
         self._compare(self.name, blocks, data, [self._tags[number][floors[number] :] for number in blocks])
 
-    async def _check_snapshot(self, blocks: range) -> None:
-        if (snapshot := self._snapshot) is None:
+    async def _check_kept(self, kept: KeptState, blocks: range) -> None:
+        if (view := kept.view) is None:
             return
         try:
-            data = await snapshot.read(blocks[0] * BLOCK_BYTES, len(blocks) * BLOCK_BYTES)
+            data = await view.read(blocks[0] * BLOCK_BYTES, len(blocks) * BLOCK_BYTES)
         except NotFound:
-            if self._snapshot is snapshot:
+            if kept.view is view:
                 raise
-        if self._snapshot is snapshot:  # Otherwise it was deleted during the read.
-            self._compare(snapshot.name, blocks, data, self._snapshot_tags[blocks.start : blocks.stop])
+        if kept.view is view:  # Otherwise it was deleted during the read.
+            self._compare(kept.name, blocks, data, kept.model.tags[blocks.start : blocks.stop])
 
     def _compare(self, name: str, blocks: range, data: bytes, allowed: Sequence[list[int]]) -> None:
         self.clients.counts["reads"] += 1
@@ -206,4 +244,5 @@ class FilledDevice(FilledVolume):
     async def verify(self) -> None:
         for start in self._blocks[::256]:
             await self._check_current(self._reader, self._blocks[start : start + 256])
-            await self._check_snapshot(self._blocks[start : start + 256])
+        for kept in self._list_kept():
+            await self._verify_kept(kept)

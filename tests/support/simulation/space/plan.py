@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from blockstore.ids import GiB, KiB, MiB
 from blockstore.placement.policy import Policy
+from blockstore.placement.reclaim_timers import derive_timers
 from tests.support.simulation import settings
 from tests.support.simulation.plan import FaultPlan, draw_plan
 from tests.support.simulation.space.scale import DIVISOR
@@ -39,7 +41,7 @@ VARIED_SETTINGS = (
 )  # fmt: skip
 SEEDS_TO_ONE_WITH_DEVICES, DEVICES_IN = 3, 2
 CAPACITY_CHANGES = ("remove", "policy")
-"""These faults would change the usable share for good."""
+"""These faults would change the usable share at a time that the clients do not know."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,13 +63,18 @@ class SpacePlan:
     cancel_share: float
     has_snapshots: bool
     has_clones: bool
-    settings: dict[str, int | float]
+    n_rolling: int  # The snapshots that each volume keeps. With 0, they come and go at random.
+    has_drain: bool  # The last node is emptied at the end.
+    settings: dict[str, Any]
     faults: FaultPlan = field(repr=False)
 
     @property
     def capacity_bytes(self) -> int:
-        """The capacity under the policy. A disk holds at most one fragment of each chunk."""
-        policy, sizes = Policy.parse(self.policy), sorted(self.disk_bytes, reverse=True)
+        return self.find_capacity(len(self.disk_bytes))
+
+    def find_capacity(self, n_disks: int) -> int:
+        """Return the capacity of the first disks under the policy. Each holds one fragment of a chunk."""
+        policy, sizes = Policy.parse(self.policy), sorted(self.disk_bytes[:n_disks], reverse=True)
         return policy.k * min(sum(sizes[n_large:]) // (policy.n - n_large) for n_large in range(policy.n))
 
 
@@ -78,9 +85,13 @@ def draw_space_plan(seed: int) -> SpacePlan:
     spread = rng.choice((1.0, 1.0, 1.4))
     weights = [rng.uniform(1, 4) for _ in range(rng.randint(1, 4))]
     faults = draw_plan(rng, n_nodes, rng.choice((4, 8, 16)))
-    drawn = {name: value for name, value in settings.draw(rng).items() if name in VARIED_SETTINGS}
+    drawn: dict[str, Any] = {
+        name: value for name, value in settings.draw(rng).items() if name in VARIED_SETTINGS
+    }
     drawn["HIBERNATE_AFTER_SECONDS"] = rng.choice((0.5, 2.0))
     drawn["SESSION_IDLE_SECONDS"] = rng.choice((6.0, 120.0, 120.0))
+    later = random.Random(f"more space {seed}")  # Recorded seeds depend on the draws of `rng`.
+    drawn["TIMERS"] = derive_timers(later.choice((0.5, 1.0, 1.0, 1.5)), later.choice((6.0, 10.0, 10.0)))
     return SpacePlan(
         policy,
         disk_bytes=tuple(int(rng.uniform(1, spread) * DISK_BYTES_MIN) // DIVISOR for _ in range(n_nodes)),
@@ -99,6 +110,8 @@ def draw_space_plan(seed: int) -> SpacePlan:
         cancel_share=rng.choice((0.0, 0.02, 0.15)),
         has_snapshots=rng.random() < 0.6,
         has_clones=rng.random() < 0.5,
+        n_rolling=later.choice((0, 0, 1, 1, 3, 10)),
+        has_drain=n_nodes > Policy.parse(policy).n,
         settings=drawn,
         faults=replace(
             faults, faults=tuple(fault for fault in faults.faults if fault.kind not in CAPACITY_CHANGES)

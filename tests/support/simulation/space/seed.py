@@ -37,6 +37,8 @@ WRITTEN_SHARE = 0.3
 PACED_SHARE_PER_SECOND = 0.01
 """The part of the capacity that is written per second in between, which bounds a seed's CPU time."""
 BURST_SECONDS_MAX = 0.7
+SURVEY_SECONDS = 15.0
+"""The time in which the cluster learns of new garbage."""
 QUIET_SECONDS, WORK_SECONDS_MAX = 15.0, 90.0
 """Background work has ended if nothing is written for the first time, which must begin within the second."""
 
@@ -105,6 +107,10 @@ class _SpaceSeed:
             await self._wait_for_repair()
             await self._wait_until_quiet()
             await self._verify()
+            if plan.has_drain:
+                await self._drain(self._world.fork())
+                await self._wait_until_quiet()
+                await self._verify()
             nursery.cancel_scope.cancel()
 
     async def _monitor(self, scope: trio.CancelScope) -> None:
@@ -139,8 +145,9 @@ class _SpaceSeed:
             for _ in range(self._plan.n_writers):
                 nursery.start_soon(self._write, self._world.fork())
             nursery.start_soon(self._read, self._world.fork())
-            if self._plan.has_snapshots:
-                nursery.start_soon(self._change_snapshots, self._world.fork())
+            for volume in self._clients.volumes:
+                if self._plan.has_snapshots and not volume.plan.is_idle:
+                    nursery.start_soon(self._change_snapshots, volume, self._world.fork())
             await self._wait_for_writes()
             if not self._clients.counts["polls during a pass"]:
                 await self._wait_for_writes()
@@ -178,10 +185,29 @@ class _SpaceSeed:
             await self._draw_volume(rng).read(rng)
             await trio.sleep(rng.uniform(0, 0.3))
 
-    async def _change_snapshots(self, rng: random.Random) -> None:
+    async def _change_snapshots(self, volume: FilledVolume, rng: random.Random) -> None:
         while not self._is_stopping:
-            await self._draw_volume(rng).change_snapshots(rng)
-            await trio.sleep(rng.uniform(0, 4))
+            await volume.change_snapshots(rng)
+
+    async def _drain(self, rng: random.Random) -> None:
+        """Delete data until the rest fits the other disks, and then empty the last node's."""
+        clients, node = self._clients, self._cluster.nodes[-1]
+        for volume in clients.volumes:
+            await volume.release_all()
+        clients.capacity_bytes = self._plan.find_capacity(len(self._disks) - 1)
+        while clients.fill > self._plan.fill:
+            await rng.choice(clients.volumes).shrink(rng)
+        await self._wait_until_up()
+        await trio.sleep(SURVEY_SECONDS)
+        with clients.attempt("a drain"):
+            await clients.store.apply_plan((await clients.store.plan_node("drain", node.number)).digest)
+            with trio.move_on_after(WHOLE_SECONDS):
+                while any(store._fragments for store in node.node.disks.values()):
+                    await self._draw_volume(rng).write(rng)
+                    await trio.sleep(0.2)
+                clients.counts["drains"] += 1
+                return
+            self._watch.accuse(f"the drain did not end, at {clients.fill:.0%} of the usable share")
 
     # --- waiting and verification
 
