@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import blockstore
 from benchmarks.many_volumes import wait_until_hibernating
@@ -28,6 +28,7 @@ from blockstore_cli.dev import wait_until_settled
 from chaos import network
 
 FRESH_TURNS = 0.05
+SNAPSHOT_BYTES = 16 * MiB
 POOL = random.Random(1).randbytes(9 * MiB)
 
 
@@ -39,6 +40,10 @@ class SteadyCase(NamedTuple):
     policy: str = "replicated(1)"
     has_daemons: bool = False
     """Each disk has a daemon. The first volume fills the free space with garbage, and then hibernates."""
+    n_snapshots: int = 0
+    """Each volume keeps this many snapshots, and takes one every `SNAPSHOT_BYTES`. They count as fill."""
+    has_clone: bool = False
+    """Each volume is cloned after its first overwrites. The clone counts as fill."""
 
 
 MIXED = ("device", "device", "file", "bucket")
@@ -61,34 +66,31 @@ CASES = {
 class AgedVolume:
     """A volume of any kind as an array of units, each of which holds a known slice of `POOL`."""
 
-    def __init__(self, name: str, kind: str, size: int, unit: int) -> None:
+    def __init__(self, name: str, kind: str, size: int, unit: int, n_snapshots: int = 0) -> None:
         self.name, self.kind, self.size, self.unit = name, kind, size, unit
         self.longest_seconds = 0.0
         self._rng = random.Random(name)
         self._starts = [self._rng.randrange(8 * MiB) for _ in range(size // unit)]
         self._step = unit if kind == "bucket" else MiB
+        self._n_snapshots, self._n_writes = n_snapshots, 0
+        self._snapshots: dict[str, list[int]] = {}
+        self._clone_starts: list[int] | None = None
 
-    def _content(self, offset: int, length: int) -> bytes:
-        starts = self._starts[offset // self.unit : (offset + length) // self.unit]
+    def _content(self, offset: int, length: int, starts: list[int] | None = None) -> bytes:
+        starts = (starts or self._starts)[offset // self.unit : (offset + length) // self.unit]
         return b"".join(POOL[start : start + self.unit] for start in starts)
 
     @contextmanager
-    def _open(
-        self, store: blockstore.Store
-    ) -> Iterator[tuple[Callable[[int, bytes], object], Callable[[int], bytes]]]:
-        """Yield functions that write at an offset, and that read one step."""
+    def _open(self, store: blockstore.Store) -> Iterator[Callable[[int, bytes], object]]:
+        """Yield a function that writes at an offset."""
         if self.kind == "bucket":
             bucket = store.bucket(self.name)
-            yield lambda at, data: bucket.put(str(at), data), lambda at: bucket.get(str(at))
+            yield lambda at, data: bucket.put(str(at), data)
         elif self.kind == "device":
-            device = store.block_device(self.name, writable=True)
-            yield device.write, lambda at: device.read(at, MiB)
+            yield store.block_device(self.name, writable=True).write
         else:
             with store.file_tree(self.name).open("/image", "r+b", buffering=0) as file:
-                yield (
-                    lambda at, data: (file.seek(at), file.write(data)),
-                    lambda at: (file.seek(at), file.read(MiB))[1],
-                )
+                yield lambda at, data: (file.seek(at), file.write(data))
 
     def create(self, store: blockstore.Store, policy: str) -> None:
         if self.kind == "bucket":
@@ -97,27 +99,66 @@ class AgedVolume:
             store.create_block_device(self.name, self.size, policy=policy)
         else:
             store.create_file_tree(self.name, policy=policy).path("/image").write_bytes(b"")
-        with self._open(store) as (write, _):
+        with self._open(store) as write:
             for offset in range(0, self.size, self._step):
                 write(offset, self._content(offset, self._step))
 
     def overwrite(self, store: blockstore.Store, turns: float) -> None:
-        with self._open(store) as (write, _):
+        with self._open(store) as write:
             for _n in range(int(turns * len(self._starts))):
                 index, began = self._rng.randrange(len(self._starts)), time.monotonic()
                 self._starts[index] = self._rng.randrange(8 * MiB)
                 write(index * self.unit, self._content(index * self.unit, self.unit))
                 self.longest_seconds = max(self.longest_seconds, time.monotonic() - began)
+                self._n_writes += 1
+                if self._n_snapshots and not self._n_writes % (SNAPSHOT_BYTES // self.unit):
+                    self._renew_snapshots(store)
+
+    def _renew_snapshots(self, store: blockstore.Store) -> None:
+        volume, name = self._find(store, self.name), f"after-{self._n_writes}"
+        volume.snapshot(name)
+        self._snapshots[name] = list(self._starts)
+        for expired in list(self._snapshots)[: -self._n_snapshots]:
+            volume.delete_snapshot(expired)
+            del self._snapshots[expired]
+
+    def clone(self, store: blockstore.Store) -> None:
+        volume, self._clone_starts = self._find(store, self.name), list(self._starts)
+        volume.snapshot("cloned")
+        volume.clone("cloned", f"{self.name}-clone")
+        volume.delete_snapshot("cloned")
 
     def count_wrong(self, store: blockstore.Store) -> int:
-        with self._open(store) as (_, read):
-            return sum(read(at) != self._content(at, self._step) for at in range(0, self.size, self._step))
+        """Read the volume, its snapshots and its clone."""
+        volume = self._find(store, self.name)
+        views = [
+            (volume, self._starts),
+            *((volume.at(name), starts) for name, starts in self._snapshots.items()),
+        ]
+        if self._clone_starts is not None:
+            views.append((self._find(store, f"{self.name}-clone"), self._clone_starts))
+        return sum(
+            self._read(view, at) != self._content(at, self._step, starts)
+            for view, starts in views
+            for at in range(0, self.size, self._step)
+        )
+
+    def _read(self, view: Any, offset: int) -> object:
+        if self.kind == "bucket":
+            return view.get(str(offset))
+        return (
+            view.read(offset, MiB)
+            if self.kind == "device"
+            else view.read("/image", offset=offset, length=MiB)
+        )
+
+    def _find(self, store: blockstore.Store, name: str) -> Any:
+        return {"bucket": store.bucket, "device": store.block_device, "file": store.file_tree}[self.kind](
+            name
+        )
 
     def fetch_fact(self, store: blockstore.Store, name: str) -> int:
-        if self.kind == "bucket":
-            return int(store.bucket(self.name).facts()[name])
-        volume = store.block_device(self.name) if self.kind == "device" else store.file_tree(self.name)
-        return int(volume.facts()[name])
+        return int(self._find(store, self.name).facts()[name])
 
 
 @contextmanager
@@ -166,14 +207,20 @@ def _overwrite(store: blockstore.Store, volumes: Sequence[AgedVolume], turns: fl
 def run_case(case: SteadyCase, turns: float) -> tuple[str, int]:
     """Return the figures and the number of wrong reads. Below two turns, measure the second half."""
     policy, measured = Policy.parse(case.policy), min(1.0, turns / 2)
-    size = int(case.disk_mib * policy.k * case.fill / len(case.kinds)) * MiB
-    volumes = [AgedVolume(f"v{n}", kind, size, case.write_kib * KiB) for n, kind in enumerate(case.kinds)]
+    share_mib = case.disk_mib * policy.k * case.fill / len(case.kinds)
+    size = int((share_mib - case.n_snapshots * SNAPSHOT_BYTES / MiB) / (1 + case.has_clone)) * MiB
+    volumes = [
+        AgedVolume(f"v{n}", kind, size, case.write_kib * KiB, case.n_snapshots)
+        for n, kind in enumerate(case.kinds)
+    ]
     active = volumes[case.has_daemons :]
     with _small_store(case) as open_store:
         with open_store(False) as store:
             for volume in volumes:
                 volume.create(store, case.policy)
             fresh = _overwrite(store, active, FRESH_TURNS)
+            for volume in volumes if case.has_clone else ():
+                volume.clone(store)
             if case.has_daemons:
                 volumes[0].overwrite(store, 0.6)
                 wait_until_hibernating(store, len(volumes))
@@ -197,6 +244,9 @@ def main() -> int:
     parser.add_argument("--turns", type=float, default=2.0)
     parser.add_argument("--disk-mib", type=int, help="override the size of the disks")
     parser.add_argument("--fill", type=float, help="override the fill")
+    parser.add_argument("--write-kib", type=int, help="override the size of the writes")
+    parser.add_argument("--snapshots", type=int, default=0, help="keep this many, and take one every 16 MiB")
+    parser.add_argument("--clone", action="store_true", help="give half of the fill to a clone")
     args = parser.parse_args()
     if not network.is_inside():
         network.enter(sys.argv[1:], "benchmarks.steady")
@@ -204,7 +254,13 @@ def main() -> int:
     n_failed = 0
     for name in args.cases:
         case = CASES[name]
-        case = case._replace(disk_mib=args.disk_mib or case.disk_mib, fill=args.fill or case.fill)
+        case = case._replace(
+            disk_mib=args.disk_mib or case.disk_mib,
+            fill=args.fill or case.fill,
+            write_kib=args.write_kib or case.write_kib,
+            n_snapshots=args.snapshots,
+            has_clone=args.clone,
+        )
         figures, n_wrong = run_case(case, args.turns)
         print(f"{name}: {figures}, wrong reads {n_wrong}", flush=True)
         n_failed += n_wrong
