@@ -6,9 +6,12 @@ from collections import Counter
 from collections.abc import Container, Iterable
 
 from blockstore.codec.messages import RetainedSpace
+from blockstore.config import CHUNK_BYTES_MAX
 from blockstore.formatting import format_size
 
 CHOICES_MAX = 5
+ADVISED_CHUNKS_MIN = 1 / 16
+"""No deletion is advised that frees less than this fraction of a full chunk."""
 GROUP_ADVICE_GAIN_MIN = 1.5
 """Deleting several snapshots or clones is advised only if that frees this much more than deleting one."""
 
@@ -48,12 +51,16 @@ def describe_choice(choice: RetainedSpace) -> str:
 def advise_deletions(choices: Iterable[RetainedSpace]) -> str:
     """Name the snapshot or clone that frees the most, and a group that frees much more. Return "" if none."""
     advised: list[RetainedSpace] = []
-    largest = choose_largest(choices, 1)
+    bytes_min = ADVISED_CHUNKS_MIN * CHUNK_BYTES_MAX
+    largest = choose_largest((choice for choice in choices if choice.freed_bytes >= bytes_min), 1)
     for is_single in (True, False):
         best = next((choice for choice in largest if (choice.n_deletions == 1) == is_single), None)
         if best and (not advised or best.freed_bytes >= GROUP_ADVICE_GAIN_MIN * advised[0].freed_bytes):
             advised.append(best)
-    return " ".join(
+    sentences = [
         f"Deleting {describe_choice(choice)} would free about {format_size(choice.freed_bytes)}."
         for choice in advised
-    )
+    ]
+    if any(choice.n_clones for choice in advised):
+        sentences.append("A clone may hold the only copy of its data, so first copy out what you need.")
+    return " ".join(sentences)

@@ -46,6 +46,8 @@ TURN_POLL_SECONDS = 0.1
 RETRY_SECONDS = 10.0
 """Delay after an incomplete turn. Unreadable data or free space may be available later."""
 MEASURE_SECONDS = 3600.0
+MEASURE_PAUSE_FACTOR = 50
+"""A waiting clone that has changed is measured again after this many times the duration of the last scan."""
 STUCK_SECONDS = 60.0
 """Time without progress after which the next clone gets its turn."""
 
@@ -66,6 +68,7 @@ class CloneFlattener:
         self._volume, self._state = tenure.state.volume, tenure.state
         self._waits_for = ""
         self._shared_bytes, self._measured_at = 0, float("-inf")
+        self._measured_sequence, self._scan_seconds = 0, 0.0
         self._progress: tuple[int, ...] = ()
         self._progress_at = 0.0
 
@@ -126,10 +129,13 @@ class CloneFlattener:
 
     async def _measure(self) -> None:
         """Measure the bytes to copy. This scans every key, so it is rarely repeated while space is short."""
-        now = self._services.clock.now()
-        if self._waits_for != "room" or now - self._measured_at > MEASURE_SECONDS:
+        clock, sequence = self._services.clock, self._state.sequence
+        now, has_changed = clock.now(), sequence != self._measured_sequence
+        pause = MEASURE_PAUSE_FACTOR * self._scan_seconds if has_changed else MEASURE_SECONDS
+        if self._waits_for != "room" or now - self._measured_at > pause:
             foreign = await self._foreign_chunks()
             self._shared_bytes, self._measured_at = await self._packer.live_bytes(foreign), now
+            self._measured_sequence, self._scan_seconds = sequence, clock.now() - now
 
     async def _foreign_chunks(self) -> ChunkSet:
         """Return the chunks of other volumes that values may refer to."""

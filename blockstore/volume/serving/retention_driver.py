@@ -37,6 +37,8 @@ log = logging.getLogger("blockstore.volume")
 SCAN_STEP_KEYS, SCAN_STEP_VOLUMES = 500, 16
 SCAN_PAUSE_FACTOR = 50
 """After a scan, a volume rests this many times as long, which limits its scans to 2% of a core."""
+REQUESTED_PAUSE_SHARE = 0.05
+"""The part of that pause that applies while a request waits. Rolling snapshots soon outdate a result."""
 SCAN_PAUSE_SECONDS_MIN = 1.0
 """Shorter pauses are skipped, so that the figures of a small volume are always current."""
 SCAN_RETRY_SECONDS = 10.0
@@ -171,7 +173,8 @@ class RetentionScanner:
             if scanned.is_hibernating:
                 del self._changing[volume]
             return
-        if abs(clock.wall() - scanned.scanned_at) >= scanned.pause_seconds:
+        pause_share = REQUESTED_PAUSE_SHARE if self._n_calls else 1.0
+        if abs(clock.wall() - scanned.scanned_at) >= pause_share * scanned.pause_seconds:
             began, pause = clock.now(), SCAN_RETRY_SECONDS
             try:
                 choices = await self._scan(scanned, clones)

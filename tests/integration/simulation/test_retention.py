@@ -98,7 +98,7 @@ def test_volumes_are_scanned_only_when_needed_and_stay_asleep():
         assert not case.service("b0").is_awake
         with patch.object(retention_driver, "RetentionTally", side_effect=AssertionError):
             assert await measure(case) == shares({("old-old",): 0.1})
-        await work.load(1, 0.57)
+        await work.load(1, 0.54)
         assert "snapshot b0@old" in await find_advice(case, "usable-share-near", "disk-nearly-full")
 
     settings = {"HIBERNATE_AFTER_SECONDS": 1.0, "SESSION_IDLE_SECONDS": 3.0, "SCAN_STEP_KEYS": 7}
@@ -141,6 +141,24 @@ def test_waiting_flatten_names_what_ends_the_shortage():
         await trio.sleep(30)
         assert not (await work.buckets[2].facts())["foreign_chunks"]
         assert "flatten-waiting" not in [fact.code for fact in (await case.store.status()).facts]
+        await work.verify()
+
+    run_scaled("replicated(1)", 1, script, FREE_BYTES_MIN=4 * MiB, OPENED_BYTES=MiB)
+
+
+def test_waiting_flatten_starts_once_the_clone_has_shrunk():
+    async def script(case):
+        work = await load(case, 0.5)
+        await work.buckets[0].snapshot("s")
+        work.buckets[0] = await work.buckets[0].clone("s", "rescue")
+        await case.store.delete_bucket("b0")
+        await work.buckets[0].flatten()
+        await trio.sleep(3)
+        assert "only copy" in await find_advice(case, "flatten-waiting")
+        for _ in range(4):
+            await work.delete_every(0, 2)
+        await trio.sleep(30)
+        await work.load(1, 0.6)
         await work.verify()
 
     run_scaled("replicated(1)", 1, script, FREE_BYTES_MIN=4 * MiB, OPENED_BYTES=MiB)

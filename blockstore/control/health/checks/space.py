@@ -122,7 +122,7 @@ def _advise_by_class(observed: ClusterObservation) -> dict[str, str]:
         if (space := report_of(observed, node).space) is not None:
             for choice in space.retained:
                 by_class[choice.disk_class].append(choice)
-    return {name: f" {advise_deletions(choices)}" for name, choices in by_class.items()}
+    return {name: f" {advise_deletions(choices)}".rstrip() for name, choices in by_class.items()}
 
 
 def _advise_on_full_disk(usage: DiskUsage | None, capacity: int) -> str:
