@@ -33,7 +33,7 @@ class SpanAdvice(Enum):
 class CachedAdvice:
     def __init__(self) -> None:
         self.advice = SpanAdvice.USUAL
-        self.n_rewrites = 0
+        self.n_rewrites = self.n_blocks = 0  # Since the owner was last asked.
         self._asked_at = float("-inf")
 
     def try_renew(self, now: float) -> bool:
@@ -41,5 +41,5 @@ class CachedAdvice:
         is_spent = self.n_rewrites >= ADVISED_REWRITES_MAX and self.advice is not SpanAdvice.USUAL
         if now - self._asked_at < ADVICE_SECONDS and not is_spent:
             return False
-        self._asked_at, self.n_rewrites = now, 0
+        self._asked_at, self.n_rewrites, self.n_blocks = now, 0, 0
         return True

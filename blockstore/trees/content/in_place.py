@@ -39,6 +39,8 @@ SPANS_IN_PLACE_MAX = 2
 """Spans per commit. Each may change all of its blocks, and together they must fit `CHANGE_KEYS_MAX`."""
 SPLIT_BLOCKS_MIN = 16
 """The blocks from which a base is split, if the owner advises that."""
+UNADVISED_BLOCKS_MAX = 1_024
+"""A writer that has no reason to expect such advice asks for it only after writing this many blocks."""
 
 
 def overwrites_part(inode: Inode, plan: SpanPlan) -> bool:
@@ -123,6 +125,10 @@ async def _fetch_smaller_layout(
     fetch_old = partial(fetch_layout, session, location, plan.span, timeout=timeout)
     if is_discard(plan.parts):
         return find_split_layout(await fetch_old(plan.head), plan.parts) if n_blocks >= BLOCKS_MAX else None
+    cached = session.span_advice
+    cached.n_blocks += len(plan.blocks)
+    if cached.advice is SpanAdvice.USUAL and n_blocks <= limit and cached.n_blocks < UNADVISED_BLOCKS_MAX:
+        return None
     advice = await _fetch_advice(session, timeout)
     if advice is SpanAdvice.MERGE and n_blocks > limit:
         return find_merged_layout(await fetch_old(plan.head), plan, limit)

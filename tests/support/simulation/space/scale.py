@@ -42,6 +42,7 @@ SMALL_SPANS: dict[str, Any] = {
     "EARLY_BLOCKS_MIN": 3,
     "EARLY_BLOCKS_MAX": 5,
     "SPLIT_BLOCKS_MIN": 1,
+    "UNADVISED_BLOCKS_MAX": 2 * BLOCKS_PER_SPAN,
 }
 """A span has fewer blocks, so that a chunk still holds many spans."""
 DIVIDED = {
