@@ -51,6 +51,7 @@ from blockstore.control.capacities import DiskSpace
 from blockstore.control.health.impairments import ProbeHistory
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.service import ControlPlane
+from blockstore.control.state.group_table import topology_of
 from blockstore.control.transactions.commands import NodeEndpoints
 from blockstore.daemon.admission_status import AdmissionMonitor
 from blockstore.daemon.authentication import Authenticator
@@ -627,6 +628,7 @@ class StorageNode:
         report = build_node_report(self.control, self.disk_set, self.host, self._probes, self.backend)
         reports = (report, *self.control.heartbeats.heard())
         self._owner_services.space.set_short(frozenset(disk for each in reports for disk in each.short))
+        self._owner_services.space.set_topology(topology_of(self.control.views))
         return report
 
     # --- Background tasks

@@ -25,6 +25,8 @@ class ReclaimTimers:
     """Takeovers count as an offer after this time. Each offer postpones the refusals of a full store."""
     pending_max: float
     """How long writes wait for takeovers or rebalancing that do not advance."""
+    overdue: float
+    """A write that has waited for this long may use the margin of the workspace."""
     write_wait_max: float
     """A write is answered with `Busy` after this time, because its client may have given up."""
     slowed: float
@@ -53,6 +55,7 @@ class ReclaimTimers:
         assert self.takeover_delay + self.replan + self.idle_exchange < self.offer_grace, "offers come first"
         assert self.offer_grace < self.failed_passes < self.failed_victim, "a failing volume must give way"
         assert self.offer_grace < self.write_wait_max < self.pending_max, "a full store must refuse in time"
+        assert self.state_fresh < self.overdue < self.write_wait_max, "a write must be paced before it fails"
         assert self.turn < self.repair_demand, "a repair must keep its claim during the writers' turn"
         assert self.replan < self.ranking_max < self.failed_victim, "skipped victims must be ranked again"
 
@@ -67,6 +70,7 @@ def derive_timers(beat: float = 1.0, patience: float = STALL_SECONDS_MAX) -> Rec
         replan=beat / 2,
         takeover_delay=beat,
         pending_max=6 * patience,
+        overdue=beat,
         write_wait_max=patience,
         slowed=patience,
         ranking_per_chunk=beat / 20_000,

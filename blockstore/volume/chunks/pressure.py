@@ -22,6 +22,11 @@ from blockstore.volume.chunks.victims import ReclaimPlan
 
 WriteKey = tuple[VolumeId, Hashable]
 
+TRICKLE_CHUNKS_PER_SECOND = 1 / 128
+"""The rate at which a node admits overdue writes without headroom, in full chunks per disk."""
+TRICKLE_FREE_CHUNKS_MIN = 5 / 4
+"""The part of the workspace that those writes leave to passes."""
+
 
 def find_overtaken(
     waiting: Iterable[tuple[WriteKey, frozenset[bytes]]], key: WriteKey, changed: frozenset[bytes] | None
@@ -58,6 +63,7 @@ class SpaceNeed(NamedTuple):
     disks: Collection[DiskId]
     n_bytes: int
     is_refused: bool = False  # According to the heartbeats, it would fail with `NoSpace`.
+    is_background: bool = False  # No client waits for it.
 
 
 class ReclaimPass(msgspec.Struct):
@@ -80,7 +86,7 @@ class SpacePressure:
         self._heard_at: dict[DiskId, float] = {}
         self._allowances: dict[DiskId, int] = {}
         self._reclaimable = frozenset[DiskId]()
-        self._planned_at = -math.inf
+        self._planned_at = self._trickle_at = -math.inf
         self._n_passes = 0
 
     def set_short(self, disks: frozenset[DiskId]) -> None:
@@ -128,6 +134,24 @@ class SpacePressure:
             return False
         for disk in disks & self.states.keys():
             self._allowances[disk] -= need.n_bytes
+        return True
+
+    def try_admit_overdue(self, need: SpaceNeed, since: float, full: frozenset[DiskId], now: float) -> bool:
+        """Admit a write that has waited for long, at a low rate, from the margin of the workspaces.
+
+        A survey, or a pass that merges spans, frees nothing for many seconds. Writers then slow down instead
+        of stopping. The others wait until passes have restored the margin.
+        """
+        if need.is_refused or need.is_background or now < max(since + TIMERS.overdue, self._trickle_at):
+            return False
+        for disk in self.short.intersection(need.disks) - full:
+            if self.is_blocked(disk, since, full):
+                state = self.states.get(disk)
+                if state is None or state.is_full or self._heard_at[disk] < now - TIMERS.state_fresh:
+                    return False
+                if state.free_bytes - need.n_bytes < TRICKLE_FREE_CHUNKS_MIN * CHUNK_BYTES_MAX:
+                    return False
+        self._trickle_at = now + need.n_bytes / (TRICKLE_CHUNKS_PER_SECOND * CHUNK_BYTES_MAX)
         return True
 
     def find_progress(self) -> float:

@@ -94,6 +94,7 @@ class SpaceCoordinator:
         self._peers: dict[Address, _PeerExchange] = {}
         self._changed = trio.Event()
         self._is_running = False
+        self._topology: object = None
         self._plan_at = self._written_at = -math.inf
 
     def attach(self, nursery: trio.Nursery, count_takeovers: Callable[[], int]) -> None:
@@ -107,6 +108,12 @@ class SpaceCoordinator:
             self.pressure.set_short(disks)
             self.plan_soon()
             self._start_if_needed()
+
+    def set_topology(self, topology: object) -> None:
+        """Plan again if the disks have changed, because rebalancing may now relieve the full ones."""
+        if topology is not self._topology:
+            self._topology = topology
+            self.plan_soon()
 
     def _start_if_needed(self) -> None:
         nursery = self._nursery  # Without children, it has been closed.
@@ -195,7 +202,8 @@ class SpaceCoordinator:
     def _admit_waiting(self) -> None:
         now, full = self._clock.now(), self._full_disks()
         for key, write in list(self._waiting.items()):
-            if self.pressure.try_admit(write.find_need(write.since), write.since, full):
+            claim = write.find_need(write.since), write.since, full
+            if self.pressure.try_admit(*claim) or self.pressure.try_admit_overdue(*claim, now):
                 self.overtake(key, write.changed)
                 self._end_wait(key, None)
             elif now - write.since > TIMERS.write_wait_max:

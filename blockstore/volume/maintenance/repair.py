@@ -119,6 +119,7 @@ class RepairDriver:
         """The disks that earlier rounds of rebalancing have considered."""
         self._balance_at = float("-inf")
         self._movable, self._movable_until = frozenset[DiskId](), float("-inf")
+        self._movable_topology: object = None
         self.rebuilt_at = float("-inf")
         """When a repair or a move last succeeded."""
         self._complete_at = self._services.clock.now() + DEGRADED_SECONDS_MAX
@@ -508,10 +509,11 @@ class RepairDriver:
         return plan_round(self._table, disks, loads, local_disks, self._rng, self._owner.state.changed)
 
     def find_movable_disks(self) -> frozenset[DiskId]:
-        """Return the disks from which a round could move fragments, as of the last second."""
-        if (now := self._services.clock.now()) >= self._movable_until:
+        """Return the disks from which a round could move fragments, as of the last second or topology."""
+        now, topology = self._services.clock.now(), topology_of(self._services.control.views)
+        if now >= self._movable_until or topology is not self._movable_topology:
             self._movable = self._plan_round(find_disk_loads(self._services)).sources
-            self._movable_until = now + 1
+            self._movable_until, self._movable_topology = now + 1, topology
         return self._movable
 
     def balance_soon(self) -> None:

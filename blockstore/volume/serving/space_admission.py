@@ -91,12 +91,12 @@ class SpaceAdmission:
         """Wait until a merge of runs may write `n_bytes`, or for as long as a client's write would."""
         if self._services.space.pressure.short:
             chunks = [chunk for chunk, _ in self._context.state.chunks.open_chunks(RUN)]
-            await self._wait(SpaceNeed(self._disks_of(chunks), n_bytes))
+            await self._wait(SpaceNeed(self._disks_of(chunks), n_bytes, is_background=True))
 
     async def wait_to_copy(self, n_bytes: int) -> None:
         """Wait until flattening may write `n_bytes` to any disk, or raise `Busy`."""
         if (short := self._services.space.pressure.short) and (
-            error := await self._wait(SpaceNeed(short, n_bytes))
+            error := await self._wait(SpaceNeed(short, n_bytes, is_background=True))
         ):
             raise error
 

@@ -149,7 +149,7 @@ def test_deletes_pass_the_writes_that_wait_for_a_slow_pass(monkeypatch):
         assert trio.current_time() - began > 30, "longer than the default timeout"
         await work.verify()
 
-    run_scaled("replicated(1)", 1, script)
+    run_scaled("replicated(1)", 1, script, TRICKLE_FREE_CHUNKS_MIN=1_000)
 
 
 def test_unreadable_chunks_are_kept_and_writes_are_refused(monkeypatch):

@@ -177,6 +177,22 @@ def test_refused_write_waits_while_another_node_advances_with_rebalancing():
     assert [waits(0, 0), waits(80, 30), waits(90, 30)] == [True, True, False]
 
 
+def test_overdue_writes_trickle_into_the_margin_of_the_workspace():
+    arbiter, pressure, space, admitted_at = WorkspaceArbiter(), SpacePressure(), NO_HEADROOM, [0.0]
+    pressure.set_short(frozenset({1}))
+    need = SpaceNeed((1,), MiB)
+    for now in (step / 10 for step in range(600)):
+        arbiter.on_offer(1, SpaceOffer(1, can_reclaim=True, is_writing=True), now)
+        pressure.on_response((1,), [arbiter.state_for(1, space, now)], now)
+        assert not pressure.try_admit(need, admitted_at[-1], NONE)
+        assert not pressure.try_admit_overdue(need._replace(is_background=True), 0, NONE, now)
+        if pressure.try_admit_overdue(need, admitted_at[-1], NONE, now):
+            space = space._replace(free=space.free - MiB)
+            admitted_at.append(now)
+    assert all(1 <= later - earlier < 2.2 for earlier, later in pairwise(admitted_at))
+    assert space.free == CHUNK + 16 * MiB
+
+
 class ClusterModel:
     """Four owners' nodes that overwrite and reclaim on overlapping groups of five disks."""
 
