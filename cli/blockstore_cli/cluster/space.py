@@ -61,9 +61,9 @@ def df() -> None:
     ]
     usages = [_sum_usage(status.space, entry.name) for entry in classes] if status.space else []
     tables.append(_format_usage(usages))
-    rows, is_pending = describe_retention(retention, status)
-    if rows:
-        tables.append(format_table(("FREED", "BY DELETING"), rows, right="FREED"))
+    choices, is_pending = describe_retention(retention, status)
+    if choices:
+        tables.append(format_table(("FREED", "BY DELETING"), choices, right="FREED"))
     if is_pending:
         tables.append("Some snapshots and clones have not been measured yet.")
     without_inodes = list_inode_facts(status)
