@@ -25,6 +25,7 @@ def make_flattener() -> Any:
     flattener._packer = SimpleNamespace(moved_values=0, live_bytes=live_bytes)
     flattener._progress, flattener._progress_at = (), 0.0
     flattener._waits_for, flattener._shared_bytes, flattener._measured_at = "", 0, float("-inf")
+    flattener._state.sequence = flattener._measured_sequence = flattener._scan_seconds = 0
     return flattener
 
 
