@@ -341,10 +341,10 @@ def _s3_error() -> FuzzTarget:
         b'<?xml version="1.0" encoding="UTF-8"?><Retention xmlns="s3"><Mode>GOVERNANCE</Mode></Retention>',
     ]
 
-    def parse(data: bytes) -> None:
-        parse_error_response(403, data)
+    def parse(data: bytes) -> object:
         with suppress(S3Failure):
             parse_document(data)
+        return parse_error_response(403, data)
 
     return FuzzTarget(parse, corpus, tokens=TEXT)
 
