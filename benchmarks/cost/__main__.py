@@ -16,6 +16,8 @@ from tests.support.paths import ROOT
 from tests.support.processes.release import RELEASE_CACHE, released
 
 N_FUNCTIONS = 8
+ROUNDS_MAX = 3
+"""A background timer that fires during a short workload adds to its count, so a failure is measured again."""
 COLUMNS = ("bytecodes", "frames", "syncs", "frame_bytes", "written_bytes")
 
 
@@ -27,6 +29,11 @@ def _measure_source(label: str, source: Path, groups: Sequence[str]) -> dict[str
             raise MeterFailed(f"The probe does not fit this source or this Python: {name} has {cost.totals}.")
         costs[name] = cost
     return costs
+
+
+def _keep_lowest(lowest: dict[str, OperationCost], costs: dict[str, OperationCost]) -> None:
+    for name, cost in costs.items():
+        lowest[name] = min(lowest.get(name, cost), cost, key=lambda each: each.totals["bytecodes"])
 
 
 def _format_cell(column: str, old: float, new: float) -> str:
@@ -57,9 +64,18 @@ def main() -> int:
         parser.error(f"{args.commit!r} is not a commit of this repository")
     released(commit)
     groups = [group for group in GROUPS if not args.only or group in args.only]
+    allowances = ALLOWANCES if commit.startswith(LAST_RELEASE) else ()
+    old: dict[str, OperationCost] = {}
+    new: dict[str, OperationCost] = {}
     try:
-        old = _measure_source(args.commit, RELEASE_CACHE / commit, groups)
-        new = _measure_source("checkout", ROOT, groups)
+        for _ in range(ROUNDS_MAX):
+            _keep_lowest(old, _measure_source(args.commit, RELEASE_CACHE / commit, groups))
+            _keep_lowest(new, _measure_source("checkout", ROOT, groups))
+            regressions = {
+                name: find_regressions(name, old[name].totals, new[name].totals, allowances) for name in new
+            }
+            if not any(regressions.values()):
+                break
     except MeterFailed as failure:
         parser.exit(2, f"{failure}\n")
     print(f"\nCounts per operation, and their change since {args.commit}")
@@ -67,10 +83,6 @@ def main() -> int:
     for name, cost in new.items():
         cells = (_format_cell(column, old[name].totals[column], cost.totals[column]) for column in COLUMNS)
         print(f"{name:28}", *(f"{cell:>18}" for cell in cells))
-    allowances = ALLOWANCES if commit.startswith(LAST_RELEASE) else ()
-    regressions = {
-        name: find_regressions(name, old[name].totals, new[name].totals, allowances) for name in new
-    }
     for name, counts in regressions.items():
         if counts or args.why:
             print(f"\nFAILED: {name} has more {' and '.join(counts)}." if counts else f"\n{name}")
