@@ -214,4 +214,4 @@ class ResourceSampler:
                 facts = await (await self._store.file_tree(name)).facts()
             case _:
                 facts = await (await self._store.bucket(name)).facts()
-        return int(facts["live_bytes"])
+        return int(facts["live_bytes"]) + int(facts.get("kept_for_clones_bytes", 0))

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 import shutil
 import signal
 from pathlib import Path
 
+import blockstore
 from chaos.endurance.programs import run_program, start_server
 from chaos.endurance.site import read_device_number
 from chaos.endurance.users.base import EnduranceUser, check
 
 STEP_SECONDS, TRANSACTIONS_PER_SECOND = 15, 8
+CLONE = "database-clone"
+"""A clone of the device with the initial database. It exists throughout the run."""
 AS_POSTGRES = ("--reuid=postgres", "--regid=postgres", "--clear-groups")
 SERVER_OPTIONS = ("--listen_addresses=", "--shared_buffers=16MB", "--min_wal_size=8MB", "--max_wal_size=24MB")
 FOLD_HISTORY = """
@@ -26,6 +30,10 @@ RETURNING n, delta, (SELECT sum(abalance) FROM pgbench_accounts), (SELECT sum(tb
 def find_postgres() -> Path | None:
     """Return the directory with the programs of Debian's package."""
     return max((path.parent for path in Path("/usr/lib/postgresql").glob("*/bin/initdb")), default=None)
+
+
+def _compute_digest(device: blockstore.BlockDevice | blockstore.DeviceSnapshot) -> bytes:
+    return hashlib.sha256(device.read(0, device.size)).digest()
 
 
 class DatabaseUser(EnduranceUser):
@@ -55,6 +63,11 @@ class DatabaseUser(EnduranceUser):
         self._start()
         self._run("pgbench", "--initialize", f"--scale={max(1, self.settings.profile.disk_mib // 1024)}")
         self._run("psql", "-c", "ALTER TABLE pgbench_history ADD n bigint DEFAULT 1")
+        with blockstore.connect() as store:
+            device = store.block_device(self.name)
+            self._clone_digest = _compute_digest(device.snapshot("cloned"))
+            device.clone("cloned", CLONE)
+            device.delete_snapshot("cloned")
 
     def step(self) -> float:
         before = self._read_written_bytes()
@@ -89,6 +102,8 @@ class DatabaseUser(EnduranceUser):
         self._run("pg_amcheck", "--install-missing", "--heapallindexed", "--parent-check")
         self._check_balances()
         self.stop()
+        with blockstore.connect() as store:
+            check(_compute_digest(store.block_device(CLONE)) == self._clone_digest, "The clone has changed.")
 
     def _check_balances(self) -> None:
         n_stored, *sums = map(int, self._run("psql", "-qAt", "-c", FOLD_HISTORY).split("|"))
