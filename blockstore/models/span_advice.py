@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import Enum
+from typing import NamedTuple
+
+from blockstore.ids import ChunkId, VolumeId
 
 ADVICE_SECONDS = 1.0
 ADVISED_REWRITES_MAX = 8
@@ -30,9 +33,26 @@ class SpanAdvice(Enum):
         return self in (SpanAdvice.SPLIT, SpanAdvice.KEEP)
 
 
+class LastingViews(NamedTuple):
+    """The snapshots and clones of a tree that would keep a replaced base for too long."""
+
+    snapshot: int = 0  # The sequence of the newest such snapshot, or 0.
+    anchored: tuple[int, int] = (0, 0)  # The epoch and number of the newest chunk that a clone keeps.
+    is_clone: bool = False
+
+    @classmethod
+    def from_stats(cls, stats: Mapping[str, int | float | str]) -> LastingViews:
+        names = "lasting_snapshot", "anchored_epoch", "anchored_chunk", "foreign_chunks"
+        snapshot, epoch, number, n_foreign = (int(stats.get(name, 0)) for name in names)
+        return cls(snapshot, (epoch, number), n_foreign > 0)
+
+    def is_cloned(self, chunk: ChunkId, volume: VolumeId) -> bool:
+        return chunk.volume != volume or (chunk.epoch, chunk.number) <= self.anchored
+
+
 class CachedAdvice:
     def __init__(self) -> None:
-        self.advice = SpanAdvice.USUAL
+        self.advice, self.lasting = SpanAdvice.USUAL, LastingViews()
         self.n_rewrites = self.n_blocks = 0  # Since the owner was last asked.
         self._asked_at = float("-inf")
 

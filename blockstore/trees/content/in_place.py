@@ -11,8 +11,9 @@ from functools import partial
 
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.messages import ABSENT, VolumeInfo
-from blockstore.models.span_advice import SpanAdvice
+from blockstore.codec.messages import ABSENT, Entry, Lookup, VolumeInfo
+from blockstore.errors import NotFound
+from blockstore.models.span_advice import LastingViews, SpanAdvice
 from blockstore.models.tree import BLOCK_BYTES, SPAN_BYTES, Inode, block_key, span_key
 from blockstore.models.tree_blocks import (
     BLOCKS_MAX,
@@ -84,20 +85,54 @@ async def plan_in_place(
 
 
 async def plan_more_blocks(
-    session: VolumeSession, inode: Inode, plans: list[SpanPlan], timeout: TimeLimit
+    session: VolumeSession, location: InodeLocation, plans: list[SpanPlan], timeout: TimeLimit
 ) -> list[SpanPlan]:
-    """Let spans exceed the usual number of blocks, if the owner has no space for new bases."""
+    """Let spans exceed the usual number of blocks, if space is scarce and a new base would free nothing."""
     result = list(plans)
     for index, plan in enumerate(plans):
-        if not plan.blocks and plan.head.bits:
-            as_blocks = plan_span(
-                inode, plan.span, plan.parts, plan.head, may_have_blocks=True, spares_blocks=True
-            )
-            if as_blocks.blocks and (await _fetch_advice(session, timeout)).spares_blocks:
-                result[index] = as_blocks
-            else:
-                session.span_advice.n_rewrites += bool(as_blocks.blocks)
+        if plan.blocks or not plan.head.bits:
+            continue
+        as_blocks = plan_span(
+            location.inode, plan.span, plan.parts, plan.head, may_have_blocks=True, spares_blocks=True
+        )
+        if not as_blocks.blocks:
+            continue
+        advice = await _fetch_advice(session, timeout)
+        if advice is SpanAdvice.SPLIT:
+            is_spared = True
+        elif (
+            advice is SpanAdvice.USUAL
+            or (base := await _fetch_base(session, location, plan, 0, timeout)) is None
+        ):
+            is_spared = advice.spares_blocks
+        else:
+            is_spared = await _is_lasting(session, location, plan, base, timeout)
+        result[index] = as_blocks if is_spared else plan
+        session.span_advice.n_rewrites += not is_spared
     return result
+
+
+async def _fetch_base(
+    session: VolumeSession, location: InodeLocation, plan: SpanPlan, at: int, timeout: TimeLimit
+) -> Entry | None:
+    """Return the entry of a span's base in a snapshot or, with 0, now. Return None if it has none."""
+    key = span_key(location.inode.data, plan.span) if plan.span else location.key
+    try:
+        entry = (await session.request(Lookup(key, at, want_data=False), timeout)).entry
+    except NotFound:
+        return None
+    return entry if entry.size else None
+
+
+async def _is_lasting(
+    session: VolumeSession, location: InodeLocation, plan: SpanPlan, base: Entry, timeout: TimeLimit
+) -> bool:
+    """Return True if a clone or a lasting snapshot would keep the base. This only guides the layout."""
+    lasting = session.span_advice.lasting
+    if any(lasting.is_cloned(extent.chunk, session.volume) for extent in base.extents):
+        return True
+    old = await _fetch_base(session, location, plan, lasting.snapshot, timeout) if lasting.snapshot else None
+    return old is not None and (old.size, old.crc) == (base.size, base.crc)
 
 
 async def plan_merge(
@@ -130,17 +165,23 @@ async def _fetch_smaller_layout(
     if cached.advice is SpanAdvice.USUAL and n_blocks <= limit and cached.n_blocks < UNADVISED_BLOCKS_MAX:
         return None
     advice = await _fetch_advice(session, timeout)
-    if advice is SpanAdvice.MERGE and n_blocks > limit:
-        return find_merged_layout(await fetch_old(plan.head), plan, limit)
-    if advice is SpanAdvice.SPLIT and (await fetch_old(SpanHead())).base_bytes > plan.blocks[0] * BLOCK_BYTES:
-        return find_baseless_layout(await fetch_old(plan.head), plan)
-    return None
+    if not (advice is SpanAdvice.SPLIT or (advice is SpanAdvice.MERGE and n_blocks > limit)):
+        return None
+    if advice is SpanAdvice.SPLIT or cached.lasting != LastingViews():
+        base = await _fetch_base(session, location, plan, 0, timeout)
+        if base is None or await _is_lasting(session, location, plan, base, timeout):
+            return None
+        if advice is SpanAdvice.SPLIT:
+            overrides_base = base.size > plan.blocks[0] * BLOCK_BYTES
+            return find_baseless_layout(await fetch_old(plan.head), plan) if overrides_base else None
+    return find_merged_layout(await fetch_old(plan.head), plan, limit)
 
 
 async def _fetch_advice(session: VolumeSession, timeout: TimeLimit) -> SpanAdvice:
     cached = session.span_advice
     if cached.try_renew(session.cluster.caller.now()):
-        cached.advice = SpanAdvice.from_stats((await session.request(VolumeInfo(), timeout)).facts)
+        stats = (await session.request(VolumeInfo(), timeout)).facts
+        cached.advice, cached.lasting = SpanAdvice.from_stats(stats), LastingViews.from_stats(stats)
     return cached.advice
 
 

@@ -200,7 +200,7 @@ async def _write_batch(
         for span, parts in batch.items()
     ]
     if location.inode.has_blocks and not file.in_place:
-        plans = await plan_more_blocks(session, location.inode, plans, timeout)
+        plans = await plan_more_blocks(session, location, plans, timeout)
     plans = plans[: tree_blocks.count_fitting_plans(plans)]
     if file.in_place:
         plans = await plan_in_place(session, location, plans, timeout, may_have_blocks=may_have_blocks)

@@ -80,13 +80,10 @@ class MergeBudget:
     def _is_rolling(self) -> bool:
         return self._counts.small <= self._expected_by
 
-    def advise(self, room: VolumeRoom, *, is_selective: bool) -> SpanAdvice:
-        """Return what to do with overridden spans.
-
-        `is_selective` means that the bases of snapshots up to `rolling_from` are left alone.
-        """
+    def advise(self, room: VolumeRoom) -> SpanAdvice:
+        """Return what to do with overridden spans, except those of snapshots up to `rolling_from`."""
         rolling = [counts for at, counts in self._counts_at.items() if at > self.rolling_from]
-        if not self._is_rolling or not (is_selective or len(rolling) == len(self._counts_at)):
+        if not self._is_rolling:
             if room.below_share > 0:
                 return SpanAdvice.USUAL
             return SpanAdvice.MERGE if room.retained < UNPROVEN_SHARE * room.spare else SpanAdvice.KEEP

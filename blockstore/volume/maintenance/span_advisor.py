@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from blockstore.models.span_advice import SpanAdvice
 from blockstore.volume.journal.owner_context import OwnerContext
 from blockstore.volume.maintenance.merge_budget import MergeBudget, WriteCounts, measure_room
@@ -13,6 +15,7 @@ class SpanAdvisor:
         self.merged_bytes = 0
         """The bytes that the owner's early merges have written."""
         self._context, self._state = context, context.state
+        self._anchored = -1, (0, 0)  # The table's `retained_through`, and the newest chunk up to it.
 
     def observe(self) -> None:
         core = self._context.core
@@ -22,26 +25,43 @@ class SpanAdvisor:
     def advise(self) -> SpanAdvice:
         """Return what to do with the overridden spans of a device or tree."""
         context, state = self._context, self._state
-        is_tree = context.record.kind == "tree"
-        is_cloned = bool(state.anchors or state.chunks.foreign)
         self.observe()
-        if is_tree and not (state.snapshots or is_cloned):
-            return SpanAdvice.MERGE if context.is_space_tight() else SpanAdvice.USUAL
         if not state.snapshots:
-            return SpanAdvice.USUAL
+            is_tight = context.record.kind == "tree" and context.is_space_tight()
+            return SpanAdvice.MERGE if is_tight else SpanAdvice.USUAL
         headroom = context.services.headroom_by_disk()
         disks = {disk for placement in state.chunks.in_use for disk in placement.disks} & headroom.keys()
         stored_bytes = state.count_distinct_bytes()
-        current_bytes = state.map.usage.n_bytes if state.map.usage.is_known and not is_cloned else 0
+        current_bytes = (
+            state.map.usage.n_bytes if state.map.usage.is_known and not state.chunks.foreign else 0
+        )
         retained_bytes = max(0, stored_bytes - current_bytes)
         room = measure_room([headroom[disk] for disk in disks], context.policy, stored_bytes, retained_bytes)
-        if is_tree and is_cloned:  # Its writers cannot tell which bases a clone keeps.
-            return SpanAdvice.USUAL if room.below_share > 0 else SpanAdvice.KEEP
-        return self.budget.advise(room, is_selective=not is_tree)
+        return self.budget.advise(room)
+
+    def _find_lasting_snapshot(self, advice: SpanAdvice) -> int:
+        sequences = self._state.snapshot_sequences()
+        limit = math.inf if advice is SpanAdvice.KEEP else self.budget.rolling_from
+        return max((sequence for sequence in sequences if sequence <= limit), default=0)
+
+    def _find_anchored_chunk(self) -> tuple[int, int]:
+        """Return the epoch and number of the newest chunk that a clone keeps."""
+        table = self._state.chunks
+        if table.retained_through != self._anchored[0]:
+            entries = table.entries() if self._state.anchors else ()
+            kept = (chunk[1:] for chunk, entry in entries if entry.opened <= table.retained_through)
+            self._anchored = table.retained_through, max(kept, default=(0, 0))
+        return self._anchored[1]
 
     def stats(self) -> dict[str, int | str]:
         """Return the advice for writers. Those of release 0.5 know only `merges_early`."""
         if self._context.record.kind == "bucket":
             return {"merges_early": 0}
-        advice = self.advise()
-        return {"merges_early": int(advice is SpanAdvice.MERGE), "span_advice": advice.value}
+        advice, state = self.advise(), self._state
+        stats: dict[str, int | str] = {"span_advice": advice.value}
+        snapshot = self._find_lasting_snapshot(advice)
+        if advice is not SpanAdvice.USUAL and self._context.record.kind == "tree":
+            epoch, number = self._find_anchored_chunk()
+            stats |= {"lasting_snapshot": snapshot, "anchored_epoch": epoch, "anchored_chunk": number}
+        is_shared = snapshot or state.anchors or state.chunks.foreign
+        return stats | {"merges_early": int(advice is SpanAdvice.MERGE and not is_shared)}

@@ -64,7 +64,7 @@ class AgedVolume:
         elif self.kind == "device":
             self.volume = await store.create_block_device(self.name, size, policy="replicated(1)")
         else:
-            self.volume = await store.create_file_tree(self.name, policy="replicated(1)")
+            self.volume = await store.create_file_tree(self.name, policy="replicated(1)", exist_ok=True)
             self._file = await self.volume.open_file("/image", os.O_RDWR | os.O_CREAT)
         n_units = 1 if self.kind == "bucket" else STEP_BYTES // self.unit
         for index in range(0, len(self.starts), n_units):

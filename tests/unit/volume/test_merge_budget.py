@@ -29,22 +29,21 @@ def roll(n_lives=3, lasting=()):
 def test_rolling_snapshots_pay_for_merges(below_share, spare, merged, advice):
     budget = roll()
     budget.observe([400], WriteCounts(4 * LIFE, 4 * LIFE + merged))
-    assert budget.advise(VolumeRoom(below_share, spare, LIFE + merged), is_selective=True) is advice
+    assert budget.advise(VolumeRoom(below_share, spare, LIFE + merged)) is advice
 
 
 @pytest.mark.parametrize(("retained", "advice"), [(49, SpanAdvice.MERGE), (50, SpanAdvice.KEEP)])
 def test_snapshot_that_stays_ends_the_budget(retained, advice):
     budget = roll()
     budget.observe([400], WriteCounts(6 * LIFE + 1, 6 * LIFE + 1))
-    assert budget.advise(VolumeRoom(0, 100, retained), is_selective=True) is advice
-    assert budget.advise(VolumeRoom(1, 100, retained), is_selective=True) is SpanAdvice.USUAL
+    assert budget.advise(VolumeRoom(0, 100, retained)) is advice
+    assert budget.advise(VolumeRoom(1, 100, retained)) is SpanAdvice.USUAL
 
 
-def test_only_selective_merges_go_on_beside_an_old_snapshot():
+def test_merges_go_on_beside_an_old_snapshot():
     budget, room = roll(lasting=(5,)), VolumeRoom(0, 100, 60)
     assert budget.rolling_from > 5
-    assert budget.advise(room, is_selective=True) is SpanAdvice.MERGE
-    assert budget.advise(room, is_selective=False) is SpanAdvice.KEEP
+    assert budget.advise(room) is SpanAdvice.MERGE
 
 
 @pytest.mark.parametrize(
