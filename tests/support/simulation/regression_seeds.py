@@ -87,6 +87,11 @@ SPACE_SEEDS: dict[int, RecordedBug] = {
         "After a canceled drain, writes failed until rebalancing had relieved the other disks.",
         ("full_disks_refuse_before_rebalancing",),
     ),
+    80: RecordedBug(
+        "Under a rolling snapshot, the overridden bytes of a device filled the disk.",
+        ("retained_bases_are_never_merged",),
+    ),
+    88: RecordedBug("A clone froze its source's garbage, and later puts failed.", ("clone_freezes_garbage",)),
     110: RecordedBug(
         "After a node of an old release had joined, a device's writer could not resolve a canceled write.",
         ("merge_permit_is_refused_after_old_join",),
