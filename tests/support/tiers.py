@@ -24,6 +24,7 @@ GATE_PATHS = (
     "tests/integration/properties",
     "tests/regression",
     "tests/integration/processes/test_released_clusters.py",
+    "tests/integration/processes/test_released_teams.py",
     "tests/api/backup/test_amazon_framing.py",
     "tests/unit/repository",
 )

@@ -17,7 +17,7 @@ from tests.support.paths import ROOT
 from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 RELEASES_DIRECTORY = ROOT / "tests" / "regression" / "released"
-GATE_RELEASES = ("7dafc12", "7667cec6")
+GATE_RELEASES = ("7dafc12", "f5adc197")
 """The lowest and the previous feature level. `test_older_clusters.py` in `extended` runs the others."""
 
 
