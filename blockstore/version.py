@@ -4,4 +4,4 @@ from __future__ import annotations
 
 from typing import Final
 
-RELEASE: Final = "0.6.0"
+RELEASE: Final = "0.7.0"

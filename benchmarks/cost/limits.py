@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-LAST_RELEASE = "69d78c8f"
+LAST_RELEASE = "f5adc197"
 
 BYTECODES_PERCENT = 3.0
 EVENTS_PER_OPERATION = 0.5
@@ -25,8 +25,7 @@ VARIATIONS = (Allowance("embedded open, put, close", "syncs", 1, "Runs of one co
 """What is accepted in every comparison."""
 
 # What is accepted since `LAST_RELEASE`.
-_RECORDS = "Python frames the records, which OpenSSL did. Alternating runs are faster (benchmarks.md)."
-ALLOWANCES: Sequence[Allowance] = (Allowance("remote get 128 KiB", "bytecodes", 2, _RECORDS),)
+ALLOWANCES: Sequence[Allowance] = ()
 
 
 def find_regressions(

@@ -40,6 +40,7 @@ LEVELS: Final = {
         "Expiring snapshots before a recursive `rm`, also of file trees; the space of snapshots and clones; "
         "scopes of certificates; limits for teams; records of fetched secrets."
     ),
+    9: "The formats and messages of release 0.7.0.",
 }
 
 LEVEL: Final = max(LEVELS)

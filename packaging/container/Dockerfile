@@ -1,6 +1,6 @@
 # Not tested with a container engine. `make image` builds the same image with the same scripts.
 #
-#   docker build -f packaging/container/Dockerfile -t blockstore:0.6.0 .
+#   docker build -f packaging/container/Dockerfile -t blockstore:0.7.0 .
 FROM debian:bookworm-slim AS build
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates python3-pip python3-venv
 COPY . /source

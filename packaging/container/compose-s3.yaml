@@ -4,7 +4,7 @@ name: blockstore-s3
 
 services:
   s3:
-    image: blockstore:0.6.0
+    image: blockstore:0.7.0
     pull_policy: never  # a public image with this name is not from this project
     environment:
       S3_ACCESS_KEY: admin

@@ -2,7 +2,7 @@
 name: blockstore
 
 x-node: &node
-  image: blockstore:0.6.0
+  image: blockstore:0.7.0
   pull_policy: never  # a public image with this name is not from this project
   read_only: true
   cap_drop: [ALL]

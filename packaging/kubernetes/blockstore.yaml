@@ -55,7 +55,7 @@ spec:
                 matchLabels: { app: blockstore }
       containers:
         - name: node
-          image: registry.invalid/blockstore:0.6.0  # import the image on each node, or name your registry
+          image: registry.invalid/blockstore:0.7.0  # import the image on each node, or name your registry
           env:
             - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             - { name: NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }

@@ -75,7 +75,7 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       containers:
         - name: controller
-          image: registry.invalid/blockstore:0.6.0  # replace with the image in your registry
+          image: registry.invalid/blockstore:0.7.0  # replace with the image in your registry
           args: [blockstore-container, client, /key/controller.pem, csi, controller, --socket=/csi/csi.sock]
           envFrom:
             - configMapRef: { name: blockstore-csi }

@@ -41,7 +41,7 @@ spec:
         - operator: Exists
       containers:
         - name: node
-          image: registry.invalid/blockstore:0.6.0  # replace with the image in your registry
+          image: registry.invalid/blockstore:0.7.0  # replace with the image in your registry
           args:
             - blockstore
             - csi
@@ -94,7 +94,7 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       initContainers:
         - name: own-state  # the kubelet creates the directory for root
-          image: registry.invalid/blockstore:0.6.0  # replace with the image in your registry
+          image: registry.invalid/blockstore:0.7.0  # replace with the image in your registry
           args: [/opt/blockstore/bin/python, -c, "import os; os.chown('/state', 10001, 10001)"]
           securityContext:
             runAsUser: 0
@@ -105,7 +105,7 @@ spec:
             - { name: state, mountPath: /state }
       containers:
         - name: mounter
-          image: registry.invalid/blockstore:0.6.0  # replace with the image in your registry
+          image: registry.invalid/blockstore:0.7.0  # replace with the image in your registry
           args: [blockstore-container, client, /key/mounter.pem, csi, mounter, --state=/state]
           envFrom:
             - configMapRef: { name: blockstore-csi }

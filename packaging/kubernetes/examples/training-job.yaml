@@ -19,7 +19,7 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       containers:
         - name: worker
-          image: registry.invalid/blockstore:0.6.0  # any image with Python
+          image: registry.invalid/blockstore:0.7.0  # any image with Python
           command:
             - /opt/blockstore/bin/python
             - -c

@@ -110,12 +110,12 @@ def check_writes_create_versions(store, send):
     ]
 
 
-@pytest.mark.parametrize("release", ["current", "1756af66", "198fc47d", "69d78c8f"])
+@pytest.mark.parametrize("release", ["current", "1756af66", "198fc47d", "69d78c8f", "f5adc197"])
 def test_locks_give_way_only_as_the_table_says(tmp_path, release):
     prefix = CURRENT_SOURCE if release == "current" else released(release)
     knows_versions = release != "1756af66"
     table = RELEASED + SINCE_0_4 if knows_versions else RELEASED
-    if release == "current":
+    if release in ("current", "f5adc197"):
         table = table + SINCE_0_6
     attempts = [*itertools.product(table, ROLES)]
     attempts += [

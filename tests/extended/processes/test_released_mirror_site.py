@@ -33,7 +33,9 @@ def start_sites(stack, tmp_path, prefixes):
 
 
 @pytest.mark.parametrize("old", ["berlin", "munich"])
-@pytest.mark.parametrize(("commit", "level"), [("1756af66", 5), ("198fc47d", 6), ("69d78c8f", 7)])
+@pytest.mark.parametrize(
+    ("commit", "level"), [("1756af66", 5), ("198fc47d", 6), ("69d78c8f", 7), ("f5adc197", 8)]
+)
 def test_copy_switchover_forced_promotion_and_failback(tmp_path, old, commit, level):
     new = "munich" if old == "berlin" else "berlin"
     prefixes = {old: released(commit), new: CURRENT_SOURCE}

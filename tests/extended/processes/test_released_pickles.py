@@ -33,7 +33,9 @@ sys.stdout.buffer.write(pickle.dumps(values))
 """
 
 
-@pytest.mark.parametrize("commit", ["7dafc12", "199d93c", "5685fc84", "1756af66", "198fc47d", "69d78c8f"])
+@pytest.mark.parametrize(
+    "commit", ["7dafc12", "199d93c", "5685fc84", "1756af66", "198fc47d", "69d78c8f", "f5adc197"]
+)
 def test_pickles_of_a_connected_store_load_and_work(commit: str, tmp_path: Path) -> None:
     directory = tmp_path / "client"
     with LocalCluster.create(tmp_path / "cluster", 1) as cluster:

@@ -71,7 +71,7 @@ def test_dead_node_is_replaced_at_its_address_and_cannot_return(
         store = stack.enter_context(blockstore.connect(cluster.location, credentials=cluster.credentials))
         store.create_bucket("kept", policy="replicated(3)")
         before, old = wait_until_healthy(store, [1, 2, 3]).nodes[0], cluster.nodes[0]
-        for commit in ("7dafc12", "199d93c", "5685fc84", "1756af66", "198fc47d", "69d78c8f"):
+        for commit in ("7dafc12", "199d93c", "5685fc84", "1756af66", "198fc47d", "69d78c8f", "f5adc197"):
             stack.enter_context(released_client(cluster, commit))
         new = LocalNode(4, tmp_path / "new", old.address)
         admin = ["--store", cluster.location]

@@ -39,7 +39,7 @@ WRITES = 15
 
 @pytest.mark.parametrize(
     ("commit", "version", "level"),
-    [("7dafc12", "0.1.0", 0), ("198fc47d", "0.4.0", 6), ("69d78c8f", "0.5.1", 7)],
+    [("7dafc12", "0.1.0", 0), ("198fc47d", "0.4.0", 6), ("69d78c8f", "0.5.1", 7), ("f5adc197", "0.6.0", 8)],
 )
 def test_nodes_are_replaced_one_by_one_while_clients_of_both_releases_write(
     tmp_path: Path, commit: str, version: str, level: int

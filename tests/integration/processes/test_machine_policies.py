@@ -36,7 +36,7 @@ def test_released_clients_read_and_write(tmp_path: Path) -> None:
         with blockstore.connect(cluster.location) as store:
             bucket = store.create_bucket("photos")
             bucket.put("new", b"n" * 1_000_000)
-            for commit in ("7dafc12", "199d93c", "5685fc84", "1756af66", "198fc47d", "69d78c8f"):
+            for commit in ("7dafc12", "199d93c", "5685fc84", "1756af66", "198fc47d", "69d78c8f", "f5adc197"):
                 command = [*released(commit), sys.executable, "-c", OLDER_CLIENT, cluster.location, commit]
                 subprocess.run(command, check=True)
                 assert bucket.get(commit) == b"o" * 1_000_000

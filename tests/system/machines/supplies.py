@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 from tests.support.bare_debian import bootstrap, install, run
 from tests.support.paths import ROOT
 
-PREVIOUS_COMMIT = "69d78c8f"
+PREVIOUS_COMMIT = "f5adc197"
 FLAT_COMMIT = "5685fc84"
 """The last release with the flat layout (see `packaging/functions.sh`) and one node on each machine."""
 BOOTABLE = "systemd,systemd-sysv,dbus,python3"

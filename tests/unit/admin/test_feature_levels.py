@@ -21,7 +21,7 @@ from tests.support.paths import ROOT
 from tests.support.sources import LIBRARY
 from tests.unit.admin.test_upgrade_plan import status
 
-FIRST_RELEASE_OF_LEVEL = {4: "0.2.0", 5: "0.3.0", 6: "0.4.0", 7: "0.5.0", 8: "0.6.0"}
+FIRST_RELEASE_OF_LEVEL = {4: "0.2.0", 5: "0.3.0", 6: "0.4.0", 7: "0.5.0", 8: "0.6.0", 9: "0.7.0"}
 """Add a row for each new level, and never change one. Levels 1 to 3 share 0.2.0 with level 4."""
 
 SAME_RELEASE = dict.fromkeys((1, 2, 3), RELEASE)

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from blockstore.codec import messages as m
-from blockstore.codec.feature_level import LEVEL
+from blockstore.codec.feature_level import LEVEL_WITH_SCOPES
 from blockstore.codec.files.control_record import AuditRecord, Transaction, encode_record
 from blockstore.codec.scope import find_role, format_scope, overlap, parse_scope
 from blockstore.control.admission import admit, decide_admission
@@ -214,7 +214,7 @@ def test_only_a_scoped_certificate_gets_another_scope():
 
 def test_scopes_and_limits_wait_for_all_nodes():
     cluster = Cluster()
-    older = encode_record(replace(cluster.views.nodes()[0], level=LEVEL - 1))
+    older = encode_record(replace(cluster.views.nodes()[0], level=LEVEL_WITH_SCOPES - 1))
     cluster.apply(Transaction(cluster.requests.next(), (), ((node_key(1), older),)))
     for change in (lambda: cluster.certify("team", 100, "a*"), lambda: cluster.limit("a*", 1)):
         with pytest.raises(InvalidRequest, match="older release"):
