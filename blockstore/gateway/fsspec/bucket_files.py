@@ -12,7 +12,6 @@ from blockstore.api.blocking_bucket import Bucket, Snapshot
 from blockstore.api.internal import run_on_store, view_of
 from blockstore.config import BATCH_BYTES_MAX, BATCH_KEYS_MAX, INLINE_BYTES_MAX, OPERATION_SECONDS
 from blockstore.errors import AlreadyExists, NotFound, PreconditionFailed
-from blockstore.expiry.rm_snapshots import RmSnapshot, take_rm_snapshot
 from blockstore.gateway.fsspec.empty_directories import EmptyDirectories
 from blockstore.gateway.fsspec.volume_files import (
     FileContent,
@@ -245,22 +244,6 @@ class BucketFiles:
             self._forget_directories([name])
         if not recursive:
             self._bucket.delete_many(names)
-
-    def take_rm_snapshot(self) -> RmSnapshot:
-        view = view_of(self._bucket)
-        return run_on_store(
-            self._bucket,
-            lambda store: take_rm_snapshot(store.find_session(view), store.wall(), OPERATION_SECONDS),
-        )
-
-    def plan_restore(self, name: str, snapshot: str) -> list[list[str]]:
-        """Return one command for the object `name` and one for the directory, as far as they exist."""
-        prefix, targets = _directory_prefix(name), list[list[str]]()
-        if name and self._bucket.exists(name):
-            targets.append([f"{self._volume_path}:{name}"])
-        if next(islice(self._bucket.list(prefix), 1), None) is not None:
-            targets.append(["-r", f"{self._volume_path}:{prefix}"])
-        return [["restore", "--missing", *target, "--at", snapshot] for target in targets]
 
     def remove_version(self, name: str, etag: str) -> None:
         """Delete the object only if it still has `etag`."""

@@ -1,8 +1,8 @@
 """Pattern expansion, and the pairing of sources with targets for `cp`, `mv`, `get` and `put`.
 
-The rules are those of fsspec, with one difference: a path that exists is never treated as a pattern, so
-`img[1].jpg` does not stand for `img1.jpg`. The same holds for the leading directories of a pattern. The
-functions take a `PathSource`, because the sources of `put` are local.
+The rules are those of fsspec, with two differences. Only `*` or `?` makes a path a pattern, so `img[1].jpg`
+does not stand for `img1.jpg`. A path that exists is never a pattern, and neither are the existing leading
+directories of a pattern. The functions take a `PathSource`, because the sources of `put` are local.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import errno
 import glob
 import os
 import re
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from graphlib import CycleError, TopologicalSorter
 from typing import Any, NamedTuple
 
@@ -21,6 +21,9 @@ from fsspec.utils import glob_translate, other_paths
 from blockstore.gateway.fsspec.volume_files import Info, not_found_error
 
 BRACKET = re.compile(r"\[!?\]?[^\]/]*\]")
+
+LINK_WITHIN_DEPTH = "link_within_depth"
+"""Marks the info of a symbolic link whose children a recursive listing would include if it followed links."""
 
 
 class LiteralPath(str):
@@ -68,13 +71,8 @@ def is_single(path: Any) -> bool:
 
 
 def is_pattern(fs: PathSource, path: str) -> bool:
-    """Return True if `path` has glob characters and does not exist literally."""
-    return glob.has_magic(path) and not fs.lexists(path)
-
-
-def has_only_brackets(pattern: str) -> bool:
-    """Return True if the pattern has no `*` or `?` outside brackets."""
-    return not {"*", "?"}.intersection(BRACKET.sub("", pattern))
+    """Return True if `path` has `*` or `?` and does not exist literally."""
+    return ("*" in path or "?" in path) and not fs.lexists(path)
 
 
 def split_pattern(fs: PathSource, pattern: str) -> tuple[str, str]:
@@ -97,7 +95,6 @@ def expand(
     literal: bool = False,
     slash_means_directory: bool = False,
     literal_brackets: bool = False,
-    on_pattern: Callable[[str, Collection[str]], object] = lambda pattern, matches: None,
 ) -> dict[str, Info]:
     """Expand a path, a pattern or a list of them, and return the sorted paths with their details.
 
@@ -105,7 +102,6 @@ def expand(
     missing. With `literal`, no name is a pattern. With `slash_means_directory`, a pattern that ends in a
     slash matches only directories, as in `glob`; fsspec's other methods ignore that slash. With
     `literal_brackets`, a bracket around one ordinary character, such as `[1]`, matches only itself.
-    `on_pattern` receives each pattern, without its literal leading directories, and its matches.
 
     Raises:
         FileNotFoundError: The result would be empty, or, with `recursive`, one pattern matches nothing.
@@ -117,14 +113,10 @@ def expand(
     entries = dict[str, Info]()
     for argument, name in zip(arguments, names, strict=True):
         is_literal = literal or isinstance(argument, LiteralPath)
-        if literal_brackets and not glob.has_magic(_replace_plain_brackets(name, lambda _: "")):
-            is_literal = True
         if not is_literal and is_pattern(fs, name):
             slash = "/" if slash_means_directory and has_final_slash(argument) else ""
             base, pattern = split_pattern(fs, name + slash)
-            matches = _match(fs, base, pattern, recursive, maxdepth, literal_brackets)
-            on_pattern(pattern, matches)
-            entries |= matches
+            entries |= _match(fs, base, pattern, recursive, maxdepth, literal_brackets)
         elif recursive:
             entries |= _list_recursively(fs, name, maxdepth)
         else:
@@ -132,14 +124,6 @@ def expand(
     if names and not entries:
         raise not_found_error(", ".join(names))
     return dict(sorted(entries.items()))
-
-
-def _replace_plain_brackets(pattern: str, replace: Callable[[str], str]) -> str:
-    """Replace brackets such as `[1]`. Escapes such as `[*]` stay."""
-    return BRACKET.sub(
-        lambda match: replace(match[0]) if len(match[0]) == 3 and match[0][1] not in "*?[]" else match[0],
-        pattern,
-    )
 
 
 def find_covered(fs: PathSource, path: Any, candidates: Iterable[str], *, recursive: bool) -> list[str]:
@@ -163,7 +147,7 @@ def _match(
     fs: PathSource, base: str, pattern: str, recursive: bool, maxdepth: int | None, literal_brackets: bool
 ) -> dict[str, Info]:
     """Return the info of each glob match below `base` by path, with descendants if `recursive`."""
-    rest = _replace_plain_brackets(pattern, glob.escape) if literal_brackets else pattern
+    rest = BRACKET.sub(_escape_plain_bracket, pattern) if literal_brackets else pattern
     matches: dict[str, Info] = fs.glob(glob.escape(base) + rest, maxdepth=maxdepth, detail=True)
     entries = dict(matches)
     if recursive and maxdepth != 1:  # the pattern itself counts as one level
@@ -175,11 +159,19 @@ def _match(
     return entries
 
 
+def _escape_plain_bracket(match: re.Match[str]) -> str:
+    """Escape a bracket such as `[1]`. Escapes such as `[*]` stay."""
+    return glob.escape(match[0]) if len(match[0]) == 3 and match[0][1] not in "*?[]" else match[0]
+
+
 def _list_recursively(fs: PathSource, path: str, maxdepth: int | None) -> dict[str, Info]:
     """Return the info of `path` and its descendants down to `maxdepth`, by path."""
     entries: dict[str, Info] = fs.find(path, maxdepth=maxdepth, withdirs=True, detail=True)
     if path not in entries and fs.lexists(path):
         entries[path] = {}
+    for name, info in entries.items():
+        if info.get("islink") and (maxdepth is None or name[len(path.rstrip("/")) :].count("/") < maxdepth):
+            info[LINK_WITHIN_DEPTH] = True
     return entries
 
 

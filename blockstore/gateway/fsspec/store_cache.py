@@ -21,8 +21,8 @@ Location = PathLike | tuple[PathLike, ...] | None
 
 
 class OpenStore:
-    def __init__(self, store: blocking.Store, location: ClusterLocation | EmbeddedLocation) -> None:
-        self.store, self.location = store, location
+    def __init__(self, store: blocking.Store) -> None:
+        self.store = store
         self.empty_directories = EmptyDirectories()
         # This avoids `__del__`: in a reference cycle, the bridge's finalizer could run first and warn of an
         # unclosed store. `close_nowait` never blocks, so any thread may run it. At exit, the bridge
@@ -46,7 +46,7 @@ def open_store(location: Location, credentials: PathLike | None, *, create: bool
     if (cached := _open_stores().get(key)) is not None:
         return cached
     store = blocking.open(location, credentials=credentials, create=create)
-    return _open_stores().setdefault(key, OpenStore(store, key))
+    return _open_stores().setdefault(key, OpenStore(store))
 
 
 def make_absolute(location: Any) -> Any:

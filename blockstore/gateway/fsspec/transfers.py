@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import os
 import stat
-import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from blockstore.config import BATCH_KEYS_MAX, INLINE_BYTES_MAX
-from blockstore.gateway.fsspec.paths import LocalFiles, PathPair, is_single
+from blockstore.errors import InvalidRequest
+from blockstore.gateway.fsspec.paths import LINK_WITHIN_DEPTH, LocalFiles, PathPair, is_single
 from blockstore.gateway.fsspec.volume_files import FileContent, Info
 from blockstore.ids import KiB, MiB
 from blockstore.sync.output_file import open_output
@@ -31,15 +31,22 @@ DOWNLOAD_FILE_BYTES_MAX = 512 * KiB
 # --- put
 
 
-def warn_of_skipped_links(pairs: Sequence[PathPair]) -> None:
-    """Warn about each symbolic link to a directory whose contents are not among the sources."""
-    parents = {os.path.dirname(source) for source, _ in pairs}
-    for source, _ in pairs:
-        if source not in parents and os.path.islink(source) and os.path.isdir(source):
-            warnings.warn(
-                f"The contents of {source!r} are not uploaded, because it is a symbolic link to a directory. "
-                f"Upload {source + '/'!r} with a separate call.",
-                stacklevel=3,
+def refuse_omitted_links(sources: Mapping[str, Info]) -> None:
+    """Raise InvalidRequest for a symbolic link to a directory whose contents are not among the sources.
+
+    Following the link instead could upload files from anywhere on the machine.
+    """
+    parents = {os.path.dirname(source) for source in sources}
+    for source, info in sources.items():
+        if (
+            LINK_WITHIN_DEPTH in info
+            and source not in parents
+            and os.path.isdir(source)
+            and os.listdir(source)
+        ):
+            raise InvalidRequest(
+                f"Nothing was uploaded, because {source!r} is a symbolic link to a directory, which `put` "
+                "does not follow. Pass a list of the files to upload and a list of their targets."
             )
 
 

@@ -16,11 +16,9 @@ from contextlib import contextmanager, suppress
 from typing import Any, BinaryIO, cast
 
 from blockstore.api.blocking_tree import FileTree
-from blockstore.api.internal import run_on_store, run_on_tree
-from blockstore.config import OPERATION_SECONDS
+from blockstore.api.internal import run_on_tree
 from blockstore.devices.sparse_file import read_fully, read_stream
 from blockstore.errors import NotFound, PreconditionFailed
-from blockstore.expiry.rm_snapshots import RmSnapshot, take_rm_snapshot
 from blockstore.gateway.fsspec.metadata import from_xattrs, to_xattrs
 from blockstore.gateway.fsspec.volume_files import FileContent, Info, Range, RawReadFile
 from blockstore.ids import KiB, MiB
@@ -265,16 +263,6 @@ class TreeFiles:
                 self._tree.rmtree(path)
             else:
                 self.remove([entry.name for entry in self._tree.scandir("/")], recursive=True)
-
-    def take_rm_snapshot(self) -> RmSnapshot:
-        view = self._tree.view
-        return run_on_store(
-            self._tree,
-            lambda store: take_rm_snapshot(store.find_session(view), store.wall(), OPERATION_SECONDS),
-        )
-
-    def plan_restore(self, name: str, snapshot: str) -> list[list[str]]:
-        return [["fs", "restore", "--missing", f"{self._volume_path}@{snapshot}:/{name}"]]
 
     def remove_version(self, name: str, etag: str) -> None:
         """Unlink the file only if it still has `etag`."""

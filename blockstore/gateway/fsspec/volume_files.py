@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from typing import Any, BinaryIO, NamedTuple, Protocol
 
-from blockstore.expiry.rm_snapshots import RmSnapshot
 from blockstore.trees.atomic_write import NewTreeEntry
 
 Info = dict[str, Any]
@@ -97,14 +96,6 @@ class VolumeFiles(Protocol):
         ...
 
     def remove(self, names: Sequence[str], *, recursive: bool) -> None: ...
-
-    def take_rm_snapshot(self) -> RmSnapshot:
-        """Take a snapshot that expires after a week."""
-        ...
-
-    def plan_restore(self, name: str, snapshot: str) -> list[list[str]]:
-        """Return the arguments of the commands that would bring `name` back without overwriting anything."""
-        ...
 
     def remove_version(self, name: str, etag: str) -> None:
         """Delete a file if it still has this etag, and otherwise do nothing."""

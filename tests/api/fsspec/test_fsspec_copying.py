@@ -68,10 +68,35 @@ def test_cp_orders_a_chain_and_refuses_a_swap(fs, folder):
     assert contents(fs, folder) == {"a": "a", "b": "a", "c": "b"}
 
 
-def test_cp_reports_a_missing_listed_source_on_request(fs, folder):
+@pytest.mark.parametrize("to_list", [False, True])
+def test_a_recursive_cp_skips_a_missing_source_only_on_request(fs, folder, to_list):
     write(fs, folder, "a")
+    sources = [f"{folder}/a", f"{folder}/gone"]
+    target = [f"{folder}/e/a", f"{folder}/e/gone"] if to_list else f"{folder}/e/"
     with pytest.raises(FileNotFoundError):
-        fs.cp([f"{folder}/a", f"{folder}/gone"], f"{folder}/e/", recursive=True, on_error="raise")
+        fs.cp(sources, target, recursive=True)
+    assert list(contents(fs, folder)) == ["a"]
+    fs.cp(sources, target, recursive=True, on_error="ignore")
+    assert list(contents(fs, folder)) == ["a", "e/a"]
+
+
+def test_a_recursive_put_refuses_to_omit_a_linked_directory(fs, folder, tmp_path):
+    write(LocalFileSystem(auto_mkdir=True), str(tmp_path), "source/f", "other/g")
+    (tmp_path / "source/link").symlink_to("../other")
+    source = str(tmp_path / "source")
+    for sources, targets, maxdepth in [
+        (source, folder, None),
+        (source, folder, 2),
+        ([source], [folder], None),
+        (f"{tmp_path}/s*", folder, None),
+    ]:
+        with pytest.raises(InvalidRequest, match="source/link"):
+            fs.put(sources, targets, recursive=True, maxdepth=maxdepth)
+        assert contents(fs, folder) == {}
+    fs.put(source, f"{folder}/shallow", recursive=True, maxdepth=1)
+    fs.put(f"{source}/link", f"{folder}/named", recursive=True)
+    fs.put(f"{source}/*", f"{folder}/matched/", recursive=True)
+    assert list(contents(fs, folder)) == ["matched/f", "matched/link/g", "named/g", "shallow/f"]
 
 
 def test_get_of_a_listed_directory_stays_inside_its_target(fs, store, tmp_path):

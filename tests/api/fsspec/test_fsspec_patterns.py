@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fsspec
 import pytest
 
 from blockstore.errors import InvalidRequest
@@ -50,15 +51,42 @@ def test_get_and_put_prefer_an_existing_name(fs, folder, name, tmp_path):
 
 def test_a_pattern_is_expanded_if_no_file_has_its_name(fs, folder):
     fs.pipe({f"{folder}/img{n}.jpg": b"" for n in range(3)})
-    fs.rm(f"{folder}/img[12].jpg")
+    fs.rm(f"{folder}/img[12].*")
     assert list(contents(fs, folder)) == ["img0.jpg"]
+
+
+@pytest.mark.parametrize("recursive", [False, True])
+@pytest.mark.parametrize("name", ["model[fp16]", "scan[12].png", "model[0-9]/a"])
+def test_brackets_alone_are_literal(fs, folder, tmp_path, name, recursive):
+    files = {"model1/a": b"1", "model6": b"6", "scan1.png": b"s"}
+    fs.pipe({f"{folder}/{path}": data for path, data in files.items()})
+    (tmp_path / "scan1.png").touch()
+    path = f"{folder}/{name}"
+    for call in (
+        lambda: fs.rm(path, recursive=recursive),
+        lambda: fs.mv(path, f"{folder}/to/", recursive=recursive),
+        lambda: fs.mv([path], f"{folder}/to/", recursive=recursive),
+        lambda: fs.cp(path, f"{folder}/to/", recursive=recursive),
+        lambda: fs.get(path, f"{tmp_path}/to/", recursive=recursive),
+        lambda: fs.put(str(tmp_path / name), f"{folder}/to/", recursive=recursive),
+        lambda: fs.cat(path),
+    ):
+        with pytest.raises(FileNotFoundError):
+            call()
+    mapper = fsspec.FSMap(folder, fs)  # `fsspec.get_mapper` returns this class.
+    assert mapper.pop(name, None) is None
+    with pytest.raises(KeyError):
+        del mapper[name]
+    fsspec.FSMap(path, fs).clear()
+    assert contents(fs, folder) == files
+    assert fs.glob(f"{folder}/scan[12].png") == [f"{folder}/scan1.png"]
 
 
 @pytest.mark.parametrize("method", ["cp", "mv"])
 def test_a_recursive_transfer_fails_if_one_pattern_has_no_match(fs, folder, method):
     fs.pipe(f"{folder}/a", b"")
     with pytest.raises(FileNotFoundError):
-        getattr(fs, method)([f"{folder}/a", f"{folder}/missing[1]"], f"{folder}/d/", recursive=True)
+        getattr(fs, method)([f"{folder}/a", f"{folder}/missing*"], f"{folder}/d/", recursive=True)
     assert list(contents(fs, folder)) == ["a"]
 
 

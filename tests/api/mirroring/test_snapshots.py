@@ -12,8 +12,8 @@ from blockstore import Expiry
 from blockstore.client.history import fetch_snapshots
 from blockstore.codec.messages import ListKeys, VolumeInfo
 from blockstore.errors import InvalidRequest, Unavailable
+from blockstore.expiry.control_requests import register
 from blockstore.expiry.job import visit_bucket
-from blockstore.expiry.rm_snapshots import take_rm_snapshot
 from blockstore.expiry.undo_log import UNDO_LOG
 from blockstore.mirroring.copying import copier
 from tests.support.calendar_days import DAY_SECONDS, days
@@ -41,7 +41,9 @@ async def test_undo_snapshots_and_their_logs_go_with_the_primarys(sites, days) -
 
 async def test_an_rm_snapshot_expires_after_a_switchover(sites, days) -> None:
     berlin, munich = sites
-    name = (await take_rm_snapshot(berlin.session, 0.0, LIMIT_SECONDS)).name
+    name = "before-rm-20260101-000000-0123abcd"
+    await berlin.bucket.snapshot(name)
+    await register(berlin.session, LIMIT_SECONDS)
     await switch_over(berlin, munich)
     assert name in await munich.holds()
     days.advance(8)

@@ -71,17 +71,6 @@ def test_async_close_during_an_exception_waits_for_the_block(tmp_path):
     trio.run(main)
 
 
-def test_put_warns_about_a_linked_directory(fs, tmp_path):
-    for name in ("source", "other"):
-        (tmp_path / name).mkdir()
-        (tmp_path / name / "f").touch()
-    (tmp_path / "source/link").symlink_to("../other")
-    with pytest.warns(UserWarning, match="source/link"):
-        fs.put(str(tmp_path / "source"), "b/up", recursive=True)
-    fs.put(f"{tmp_path}/source/link/", "b/up/link", recursive=True)
-    assert fs.find("b/up") == ["b/up/f", "b/up/link/f"]
-
-
 FORKING_PROGRAM = """
 import blockstore, os, sys
 from blockstore.objects import write_buffer

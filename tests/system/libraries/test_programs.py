@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator
 
 import pytest
 
 import blockstore
 from blockstore.daemon.local_cluster import LocalCluster
-from blockstore_cli import main
 from tests.support.doc_examples import BLOCK
 from tests.support.paths import ROOT
 
@@ -96,15 +94,10 @@ def test_zarr(volume, options):
     assert not reopened[60:].any()  # unwritten chunks do not exist
 
 
-def test_zarr_name_with_brackets_leaves_its_matches_recoverable(volume, options):
+def test_zarr_name_with_brackets_leaves_other_arrays_alone(volume, options):
     for name in ("model1", "model6"):
         zarr.open(f"{volume}/{name}", mode="w", shape=(4,), dtype="i8", storage_options=options)[:] = 7
-    with pytest.warns(UserWarning, match="model1.*model6") as caught:
-        array = zarr.open(f"{volume}/model[fp16]", mode="w", shape=(4,), dtype="i8", storage_options=options)
-    array[:] = 16
-    [warning] = [str(each.message) for each in caught if "model1" in str(each.message)]
-    for line in warning.splitlines()[1:]:
-        assert main.run(shlex.split(line)[1:]) == 0
+    zarr.open(f"{volume}/model[fp16]", mode="w", shape=(4,), dtype="i8", storage_options=options)[:] = 16
     for name, value in {"model1": 7, "model6": 7, "model[fp16]": 16}.items():
         assert list(zarr.open(f"{volume}/{name}", mode="r", storage_options=options)[:]) == [value] * 4
 

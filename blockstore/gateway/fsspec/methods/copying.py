@@ -38,9 +38,10 @@ class FileCopyMethods(FileWriteMethods):
         on_error: str | None = None,
         **options: Any,
     ) -> None:
-        """Copy files. With `recursive` or `on_error="ignore"`, missing sources are skipped.
+        """Copy files. With `on_error="ignore"`, missing sources are skipped.
 
         Raises:
+            FileNotFoundError: A source is missing.
             OSError: With EINVAL if the files would overwrite each other. No file was copied.
         """
         if self._selects_version(options, path1, path2, recursive=recursive):
@@ -50,7 +51,7 @@ class FileCopyMethods(FileWriteMethods):
             if on_error in (None, "raise") or self.exists(path1, **options):
                 self.cp_file(path1, target, **options)
             return
-        skips_missing = recursive if on_error is None else on_error != "raise"
+        skips_missing = on_error not in (None, "raise")
         are_lists = not (is_single(path1) or is_single(path2))
         self._refuse_pending(path1, recursive=recursive, literal=are_lists)
         if are_lists:

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import errno
-import warnings
-from collections.abc import Collection, Iterator, Sequence
-from functools import partial
+from collections.abc import Sequence
 from typing import Any
 
 from blockstore.errors import InvalidRequest
-from blockstore.gateway.fsspec.bracket_removal import protect_matches
 from blockstore.gateway.fsspec.methods.listing import FileListingMethods
-from blockstore.gateway.fsspec.paths import expand, group_by_volume, has_only_brackets, is_single, parents_of
+from blockstore.gateway.fsspec.paths import expand, group_by_volume, is_single, parents_of
 from blockstore.gateway.fsspec.versions import as_versioned
 from blockstore.gateway.fsspec.volume_files import os_error
 from blockstore.models.object_history import VersionId
@@ -41,30 +38,13 @@ class FileRemovalMethods(FileListingMethods):
 
         With `maxdepth`, only files are deleted. If `path` is a bucket or a file tree, its contents are
         deleted, but the volume and its snapshots remain. With `version_id`, this is `rm_file`.
-
-        If the only wildcards of a recursive call are brackets, they may have been meant as part of a name.
-        The deletion is then preceded by a snapshot, which expires after a week, and by a warning.
         """
         path = path if is_single(path) else list(path)
         if self._selects_version({"version_id": version_id}, path, recursive=recursive):
             self.rm_file(path, version_id=version_id)
             return
         self._refuse_pending(path, recursive=recursive)
-        patterns, matches = list[str](), set[str]()
-
-        def on_pattern(pattern: str, names: Collection[str]) -> None:
-            patterns.append(pattern)
-            matches.update(names)
-
-        paths = list(
-            expand(
-                self._paths, path, slash_means_directory=True, literal_brackets=True, on_pattern=on_pattern
-            )
-        )
-        if recursive and all(map(has_only_brackets, patterns)):
-            # A warning that is turned into an error prevents the deletion.
-            for warning in self._protect_matches(sorted(matches)):
-                warnings.warn(warning, stacklevel=2)
+        paths = list(expand(self._paths, path, slash_means_directory=True, literal_brackets=True))
         if recursive and maxdepth is not None:
             paths = sorted({file for root in paths for file in self._find_without_following(root, maxdepth)})
             recursive = False
@@ -72,14 +52,6 @@ class FileRemovalMethods(FileListingMethods):
             roots = set(paths)
             paths = [name for name in paths if roots.isdisjoint(parents_of(name))]
         self._remove(paths, recursive=recursive)
-
-    def _protect_matches(self, paths: Sequence[str]) -> Iterator[str]:
-        """Take a snapshot of each volume among the paths, and yield its warning."""
-        for volume, indices in group_by_volume(paths).items():
-            assert self._opened is not None
-            names = [paths[index][len(volume) + 1 :] for index in indices]
-            protect = partial(protect_matches, volume=volume, names=names, location=self._opened.location)
-            yield self._change(volume, lambda files, _, protect=protect: protect(files))  # type: ignore[misc]
 
     def _find_without_following(self, root: str, maxdepth: int) -> list[str]:
         """Return the files down to `maxdepth`, except those that are reached through a symbolic link."""

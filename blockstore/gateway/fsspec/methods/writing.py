@@ -26,7 +26,7 @@ from blockstore.gateway.fsspec.paths import (
     pair_lists,
     pair_paths,
 )
-from blockstore.gateway.fsspec.transfers import upload, warn_of_skipped_links
+from blockstore.gateway.fsspec.transfers import refuse_omitted_links, upload
 from blockstore.gateway.fsspec.versions import refuse_version
 from blockstore.gateway.fsspec.volume_files import FileContent, VolumeFiles, os_error
 
@@ -133,20 +133,23 @@ class FileWriteMethods(FileOpenMethods):
         maxdepth: int | None = None,
         **options: Any,
     ) -> None:
-        """Upload files. A local path that exists is taken literally, even if it contains wildcards."""
+        """Upload files. A local path that exists is taken literally, even if it contains wildcards.
+
+        Raises:
+            InvalidRequest: A directory contains a symbolic link to a directory. Nothing was uploaded.
+        """
         refuse_version("writing", options)
         warn_of_unknown_options(options)
         local = LocalFiles()
         if is_single(lpath) or is_single(rpath):
-            pairs = self._pair(local.paths, lpath, rpath, recursive, maxdepth).pairs
+            pairs, sources = self._pair(local.paths, lpath, rpath, recursive, maxdepth)
         else:
             targets = self._strip_protocol(list(rpath))
-            pairs = pair_lists(local.paths, lpath, targets, recursive=recursive, maxdepth=maxdepth).pairs
+            pairs, sources = pair_lists(local.paths, lpath, targets, recursive=recursive, maxdepth=maxdepth)
         check_collisions(
             (PathPair(source, self._normalize(target)) for source, target in pairs), local.isfile
         )
-        if recursive:
-            warn_of_skipped_links(pairs)
+        refuse_omitted_links(sources)
         is_new = _is_exclusive(options.get("mode", "overwrite"))
         template = FileContent("", b"", is_new, self._choose_metadata(options))
         upload(self, pairs, callback, None if self._intrans else template, options)  # a commit is batched
