@@ -13,7 +13,7 @@ from typing import Any, Protocol, TypeVar
 from blockstore.api import file_tree as async_tree
 from blockstore.api.buffered_files import report_lost_data
 from blockstore.arguments.buffers import view_data
-from blockstore.models.tree import AnyPath, path_text
+from blockstore.models.tree import FILE_BYTES_MAX, AnyPath, path_text
 from blockstore.models.tree_rules import refuse
 from blockstore.runtime.machine.process_id import process_id
 from blockstore.runtime.machine.reentrancy import run_call, try_defer_close
@@ -38,20 +38,21 @@ class TreeIO(io.RawIOBase):
     def __init__(self, tree: _BlockingTree, path: AnyPath, flags: int, file: TreeFile) -> None:
         super().__init__()
         self._tree, self.name, self._flags = tree, path_text(path), flags
-        self._home, self._ino, self._at = file.home, file.ino, 0
+        self._home, self._ino, self._data, self._at = file.home, file.ino, 0, 0
         self._known = deque[FileWriteCache](maxlen=1)
         self._opener, self._is_loss_reported = process_id(), False
 
     def _run(self, work: Callable[[TreeFile], Coroutine[Any, Any, T]]) -> T:
         """Run `work` on an async file that is recreated for the current thread and process."""
 
-        async def run_on_file(tree: async_tree.FileTree) -> tuple[T, bytes]:
+        async def run_on_file(tree: async_tree.FileTree) -> tuple[T, bytes, int]:
             file = TreeFile(tree._context, self.name, self._home, self._ino, self._known)
-            return await work(file), file.home
+            file._data = self._data
+            return await work(file), file.home, file._data
 
         if self.closed:
             raise ValueError("I/O operation on closed file.")
-        result, self._home = self._tree._run(run_on_file)
+        result, self._home, self._data = self._tree._run(run_on_file)
         return result
 
     def readable(self) -> bool:
@@ -64,13 +65,21 @@ class TreeIO(io.RawIOBase):
         return True
 
     def readinto(self, buffer: Any) -> int:
+        view = memoryview(buffer).cast("B")
+        data = self._read(len(view))
+        view[: len(data)] = data
+        return len(data)
+
+    def readall(self) -> bytes:
+        """Read the rest of the file with one call, which returns one version of it."""
+        return self._read(FILE_BYTES_MAX)
+
+    def _read(self, n_bytes: int) -> bytes:
         if not self.readable():
             raise io.UnsupportedOperation("not readable")
-        view = memoryview(buffer).cast("B")
-        data = self._run(lambda file: file.read(self._at, len(view)))
-        view[: len(data)] = data
+        data = self._run(lambda file: file.read(self._at, n_bytes))
         self._at += len(data)
-        return len(data)
+        return data
 
     def write(self, data: Any) -> int:
         if not self.writable():

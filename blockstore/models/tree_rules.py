@@ -91,6 +91,8 @@ class TreeTransaction(msgspec.Struct):
     )
     orphans: list[Inode] = msgspec.field(default_factory=list[Inode])
     """Files whose data is to be deleted afterwards."""
+    open_orphan: Inode | None = None
+    """An open file that loses its last name. Its data is to be deleted when it is closed."""
     retires_names: bool = False
     """Whether mounts must stop resolving a name before the call returns (invariant 23).
 
@@ -290,7 +292,9 @@ def _drop_link(
         change.bounds.append((resolved.inode_key, LINKS, 1, 1))
     if is_open or inode.has_parts:
         change.take(orphan_key(inode.ino), resolved.inode_key, ((LINKS, SET, 0), (CTIME, SET, now)))
-        if not is_open:
+        if is_open:
+            change.open_orphan = inode
+        else:
             change.orphans.append(inode)
     if resolved.inode_key != resolved.key:
         change.drop(resolved.inode_key)

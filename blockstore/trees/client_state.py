@@ -7,6 +7,7 @@ it.
 from __future__ import annotations
 
 import random
+import time
 from collections import Counter
 from typing import NamedTuple
 
@@ -17,6 +18,8 @@ from blockstore.runtime.machine.reentrancy import new_client_lock
 from blockstore.trees.locks import ALWAYS, OBSERVED_LOCKS_MAX, HeldLock, ObservedRenewals
 
 CACHE_ENTRIES_MAX = 100_000
+ORPHAN_HOLD_SECONDS = 6 * 86_400
+"""How long a client relies on its last renewal of an orphan. Clocks may differ by the rest of the expiry."""
 
 
 class PathValidation(NamedTuple):
@@ -41,8 +44,8 @@ class TreeClientState:
         """The number of open handles for each inode."""
         self.moved: dict[int, bytes] = {}
         """The new keys of open files that this client has renamed."""
-        self.orphans: set[int] = set()
-        """Open files that this client has unlinked."""
+        self.orphans: dict[int, float] = {}
+        """The open files that this client has unlinked, with the Unix time at which each hold ends."""
         self.may_have_blocks: bool | None = None
         """Whether the tree's format supports blocks, or None if that has not been fetched yet."""
         self.locks: dict[bytes, HeldLock] = {}
@@ -82,10 +85,30 @@ class TreeClientState:
                 return False
             del self.open[ino]
             self.moved.pop(ino, None)
-            if ino not in self.orphans:
-                return False
-            self.orphans.discard(ino)
-            return True
+            return self.orphans.pop(ino, None) is not None
+
+    def try_hold_orphan(self, ino: int) -> bool:
+        """Record that this client has removed a file's last name. Return False if it is no longer open."""
+        with self._lock:
+            if is_open := ino in self.open:
+                self.hold_orphan(ino, time.time())
+            return is_open
+
+    def hold_orphan(self, ino: int, renewed_at: float) -> None:
+        """Record that other clients leave this orphan alone until it expires."""
+        self.orphans[ino] = renewed_at + ORPHAN_HOLD_SECONDS
+
+    def renew_hold(self, ino: int, renewed_at: float) -> None:
+        """Extend the hold on an orphan, unless it has ended: another client may have begun to delete it."""
+        if self._holds(ino):
+            self.hold_orphan(ino, renewed_at)
+
+    def keeps_spans(self, storage_key: bytes, ino: int) -> bool:
+        """Return True if no client deletes the spans of the file while `storage_key` refers to them."""
+        return not storage_key.startswith(b"g") or self._holds(ino)
+
+    def _holds(self, ino: int) -> bool:
+        return ino in self.orphans and time.time() < self.orphans.get(ino, 0.0)
 
     def is_first_removal(self) -> bool:
         """Record the removal of a large file, and return True if it is this client's first."""

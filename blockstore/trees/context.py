@@ -115,6 +115,8 @@ async def apply_change(tree: TreeContext, judge: ChangeBuilder, timeout: TimeLim
             await recall_leases(tree.session, tree.view.volume, change, timeout)
             await retry.pause()
             continue
+        if change.open_orphan is not None and not tree.names.try_hold_orphan(change.open_orphan.ino):
+            change.orphans.append(change.open_orphan)
         if change.is_unconfirmed and tree.waits_for_mounts:
             await wait_for_mounts(tree.session, sequence)
         await _delete_unlinked_data(tree, change, timeout)

@@ -44,7 +44,8 @@ class TreeFile(HidesNames):
     """An open file in a file tree, as returned by `FileTree.open_file`.
 
     The file stays usable if it is renamed or removed through the same `FileTree`. If another client renames
-    or removes it, operations may raise `OSError` with `ESTALE`.
+    or removes it, operations may raise `OSError` with `ESTALE`. So does a partial read after the content was
+    replaced atomically, because it would continue the old version with the new one.
 
     Attributes:
         path: The path at which the file was opened.
@@ -57,6 +58,7 @@ class TreeFile(HidesNames):
     ) -> None:
         """Create a handle. `known` shares the write cache of earlier handles for the same file."""
         self._tree, self.path, self.home, self.ino = tree, path, home, ino
+        self._data = 0  # The data number of the content that this handle reads, once it has seen one.
         self._write_cache = deque[FileWriteCache](maxlen=1) if known is None else known
 
     @property
@@ -83,7 +85,9 @@ class TreeFile(HidesNames):
 
     async def _inode(self, timeout: TimeLimit) -> Inode:
         """Fetch the file's current inode."""
-        return (await self._read(0, 0, timeout))[0]
+        inode = (await self._read(0, 0, timeout))[0]
+        self._data = self._data or inode.data
+        return inode
 
     async def _read(self, start: int, end: int, timeout: TimeLimit) -> tuple[Inode, bytes]:
         """Return the inode and a byte range, relocating a moved file or raising ESTALE."""
@@ -98,7 +102,9 @@ class TreeFile(HidesNames):
         """Read the inode and a byte range at the last known key, retrying on concurrent changes."""
         for _ in range(LOOKUP_ATTEMPTS_MAX):
             with suppress(PreconditionFailed):  # The file changed during the read.
-                return await read_file(self._session, self.home, self._tree.at, start, end, timeout)
+                return await read_file(self._tree, self.home, start, end, timeout)
+        if not self._tree.names.keeps_spans(self.home, self.ino):
+            refuse(errno.ESTALE, self.path)
         raise in_use(f"Cannot read {self.path} because other clients keep modifying it.")
 
     async def size(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> int:
@@ -111,7 +117,11 @@ class TreeFile(HidesNames):
 
     async def read(self, start: int, length: int, *, timeout: TimeLimit = OPERATION_SECONDS) -> bytes:
         """Read up to `length` bytes at offset `start`."""
-        return (await self._read(start, start + length, timeout))[1]
+        inode, data = await self._read(start, start + length, timeout)
+        if self._data not in (0, inode.data) and (start or length < inode.size):
+            raise OSError(errno.ESTALE, "The file was replaced while it was open. Open it again", self.path)
+        self._data = inode.data
+        return data
 
     async def write(self, start: int, data: memoryview, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
         """Write `data` at offset `start`.
@@ -192,10 +202,11 @@ class TreeFile(HidesNames):
 
     async def _retry(self, attempt: Callable[[], Awaitable[bool]], timeout: TimeLimit) -> None:
         """Repeat `attempt` with backoff until it succeeds, checking held locks after each failure."""
-        retry = ConflictRetry(self._session.cluster, self.path, timeout)
+        retry, started_at = ConflictRetry(self._session.cluster, self.path, timeout), time.time()
         while not await self._attempt(attempt):
             await check_held_locks(self._tree, timeout)
             await retry.pause()
+        self._tree.names.renew_hold(self.ino, started_at)
 
     async def _attempt(self, attempt: Callable[[], Awaitable[bool]]) -> bool:
         """Run `attempt` once, returning False on a conflict or after relocating a moved file."""

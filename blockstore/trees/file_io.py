@@ -47,9 +47,7 @@ async def read_path(tree: TreeContext, path: AnyPath, start: int, length: int, t
         check_access(inode, tree.who, READ, path)
         assert arrival.looked is not None
         with suppress(PreconditionFailed):  # The file changed during the read.
-            return await read_rest(
-                tree.session, arrival.spot.inode_key, arrival.looked, inode, tree.at, start, end, timeout
-            )
+            return await read_rest(tree, arrival.spot.inode_key, arrival.looked, inode, start, end, timeout)
     raise in_use(f"Cannot read {path} because other clients keep modifying it.")
 
 
@@ -61,9 +59,7 @@ async def read_link(tree: TreeContext, path: AnyPath, timeout: TimeLimit) -> str
         refuse(errno.EINVAL, path)
     assert arrival.looked is not None
     return os.fsdecode(
-        await read_rest(
-            tree.session, arrival.spot.inode_key, arrival.looked, inode, tree.at, 0, inode.size, timeout
-        )
+        await read_rest(tree, arrival.spot.inode_key, arrival.looked, inode, 0, inode.size, timeout)
     )
 
 
@@ -104,11 +100,9 @@ async def write_path(
         ino, change = inode.ino, TreeTransaction()
         change.rely_on(spot)
         new = inode._replace(
-            size=len(content), mtime=now, ctime=now, writes=inode.writes + 1, data=number or inode.data,
-            has_blocks=False,
+            size=len(content), mtime=now, ctime=now, writes=inode.writes + 1,
+            data=number or await allocate_number(tree, timeout), has_blocks=False,
         )  # fmt: skip
-        if inode.has_parts and not number:
-            new = new._replace(data=await allocate_number(tree, timeout))
         change.put(spot.inode_key, new, first, spot.version)
         if inode.has_parts:
             change.orphans.append(inode)

@@ -98,7 +98,7 @@ async def unlink(
             raise PreconditionFailed(
                 f"{path_text(path)!r} no longer has the expected etag, so it was not removed."
             )
-        change = rules.unlink(spot, tree.who, time.time_ns(), is_open=_orphan_if_open(tree, spot))
+        change = rules.unlink(spot, tree.who, time.time_ns(), is_open=_is_open(tree, spot))
         if is_conditional:
             change.conditions[spot.inode_key] = spot.version  # A hard-linked file's inode has its own key.
         return change
@@ -115,7 +115,7 @@ async def rename(
         source_spot = await resolve_path(tree, source, timeout, follow=False)
         target_spot = await resolve_path(tree, target, timeout, follow=False)
         _track_rename(tree, source_spot, target_spot)
-        now, is_open = time.time_ns(), _orphan_if_open(tree, target_spot)
+        now, is_open = time.time_ns(), _is_open(tree, target_spot)
         return rules.rename(source_spot, target_spot, tree.who, now, replace=replace, is_open=is_open)
 
     await apply_change(tree, judge, timeout)
@@ -140,12 +140,9 @@ def _track_rename(tree: TreeContext, source: ResolvedPath, target: ResolvedPath)
         tree.names.moved[source.inode.ino] = target.key
 
 
-def _orphan_if_open(tree: TreeContext, spot: ResolvedPath) -> bool:
-    """Return whether this client has the file open, and if so, mark it as an orphan."""
-    if spot.inode is None or not tree.names.open.get(spot.inode.ino):
-        return False
-    tree.names.orphans.add(spot.inode.ino)
-    return True
+def _is_open(tree: TreeContext, spot: ResolvedPath) -> bool:
+    """Return True if this client has the file open."""
+    return spot.inode is not None and spot.inode.ino in tree.names.open
 
 
 async def make_symlink(tree: TreeContext, target: str, path: AnyPath, timeout: TimeLimit) -> None:

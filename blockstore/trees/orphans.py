@@ -3,6 +3,9 @@
 Closing an orphan reclaims its space. A client that dies cannot do that, so other clients reclaim an orphan
 that has not been touched for `ORPHAN_EXPIRY_SECONDS`. A mount renews its orphans daily, and a write renews
 them too.
+
+The data keys are deleted before the orphan's key, which is the only way to find them after a crash. Readers
+therefore cannot rely on the key of an orphan that they do not hold (`content/reading.py`).
 """
 
 from __future__ import annotations

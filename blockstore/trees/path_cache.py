@@ -70,7 +70,7 @@ async def read_by_cached_path(
     inode = decode_inode(looked.meta, path)
     if inode.is_elsewhere or not stat.S_ISREG(inode.mode):
         return None
-    return await read_rest(tree.session, cached_path.key, looked, inode, tree.at, start, end, timeout)
+    return await read_rest(tree, cached_path.key, looked, inode, start, end, timeout)
 
 
 async def _look_up_validated(

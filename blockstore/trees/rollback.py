@@ -1,9 +1,9 @@
 """Rolling back an entire file tree to a snapshot, key by key and without copying data.
 
-A safety snapshot is taken first. File data is restored next, with blocks before the heads that refer to them,
-followed by inodes and directory entries. Data that only current files use is deleted last. Concurrent clients
-see a mix of both states, and their changes are reverted, because passes repeat until nothing differs. An
-interrupted rollback can be repeated.
+A safety snapshot is taken first, and files that have grown in place get their old size. File data is restored
+next, with blocks before the heads that refer to them, followed by inodes and directory entries. Data that
+only current files use is deleted last. Concurrent clients see a mix of both states, and their changes are
+reverted, because passes repeat until nothing differs. An interrupted rollback can be repeated.
 
 Locks and inode number allocation are not rolled back. An orphan of the snapshot that has data keys becomes an
 orphan again, so that clients reclaim them. That happens after its entry is gone, because a live file's data
@@ -12,6 +12,7 @@ must never be reclaimed.
 
 from __future__ import annotations
 
+import stat
 from collections.abc import Callable, Sequence
 from contextlib import aclosing
 
@@ -19,12 +20,13 @@ from blockstore.client.equality import iterate_entries
 from blockstore.client.history import fetch_changes, take_safety_snapshot
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.messages import ChangeKeys, KeyChange, KeyMutation, Restore, SnapshotRecord
+from blockstore.codec.messages import SET, ChangeKeys, KeyChange, KeyMutation, Restore, SnapshotRecord
 from blockstore.config import RESTORE_KEYS_MAX
 from blockstore.errors import in_use
 from blockstore.models.object_history import Restored
-from blockstore.models.tree import decode_inode, is_block
-from blockstore.trees.storage import wait_for_mounts
+from blockstore.models.tree import DATA, SIZE, Inode, decode_inode, is_block
+from blockstore.models.tree_rules import TreeTransaction
+from blockstore.trees.storage import try_commit, wait_for_mounts
 
 PASSES_MAX = 20
 
@@ -73,6 +75,7 @@ class _Rollback:
 
     async def execute(self) -> int:
         """Run one pass and return the number of keys that differed from the snapshot."""
+        await self._shrink_grown_files()
         n_found = await self._restore(
             b"d", b"e", lambda change: change.new is not None and is_block(change.key)
         )
@@ -82,6 +85,25 @@ class _Rollback:
         n_found += await self._restore(b"e", b"f", lambda _: True)
         n_found += await self._restore(b"g", b"h", _has_data_keys)
         return n_found + await self._restore(b"d", b"e", lambda change: change.new is None)
+
+    async def _shrink_grown_files(self) -> None:
+        """Shrink files whose last span of the snapshot would otherwise read as padded with zeros."""
+        old_sizes: dict[int, int] = {}  # by data number, because the file may have been renamed
+        current: list[tuple[bytes, Inode]] = []
+        start = b"e"
+        while start:
+            page = await fetch_changes(self._session, 0, self._at, start, b"j", self._timeout)
+            for change in page.changes:
+                if change.new is not None and (inode := decode_inode(change.new.meta, "a file")).has_parts:
+                    old_sizes[inode.data] = inode.size
+                if change.old is not None and (inode := decode_inode(change.old.meta, "a file")).has_parts:
+                    current.append((change.key, inode))
+            start = page.next
+        for key, inode in current:
+            if stat.S_ISREG(inode.mode) and (size := old_sizes.get(inode.data, inode.size)) < inode.size:
+                shrink = TreeTransaction(bounds=[(key, DATA, inode.data, inode.data)])
+                shrink.take(key, key, ((SIZE, SET, size),))
+                await try_commit(self._session, shrink, self._timeout)
 
     async def _restore(self, start: bytes, end: bytes, is_selected: Callable[[KeyChange], bool]) -> int:
         """Restore the selected changed keys of a range from the snapshot and return their count."""

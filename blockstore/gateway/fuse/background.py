@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Container, Iterable, Mapping
 from contextlib import suppress
 
@@ -257,7 +258,9 @@ class MountBackgroundTasks:
             with suppress(OSError, BlockStoreError):
                 for file in list(self._state.files):
                     if file.node.storage_key.startswith(b"g"):
+                        renewed_at = time.time()
                         await renew_orphan(self._state.tree.session, file.node.ino, TIMEOUT_SECONDS)
+                        self._state.tree.names.renew_hold(file.node.ino, renewed_at)
                 await reclaim_expired_orphans(self._state.tree.session, TIMEOUT_SECONDS)
             await trio.sleep(ORPHAN_RENEWAL_SECONDS)
 

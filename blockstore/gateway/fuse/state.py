@@ -31,6 +31,7 @@ from blockstore.gateway.fuse.protocol import FuseRequest
 from blockstore.gateway.fuse.snapshot.deletion_check import DeletionCheck
 from blockstore.gateway.fuse.wal_indexes import WalIndexes
 from blockstore.models.tree import (
+    SPAN_BYTES,
     Inode,
     entry_key,
 )
@@ -85,7 +86,7 @@ class PageDrops:
 class FuseFileHandle:
     """An open file description."""
 
-    __slots__ = ("error_code", "file", "flags", "has_written", "node", "reader")
+    __slots__ = ("_data_number", "_is_large", "error_code", "file", "flags", "has_written", "node", "reader")
 
     def __init__(self, node: FuseNode, file: OpenFile[FuseNode], flags: int) -> None:
         self.node, self.file, self.flags = node, file, flags
@@ -93,6 +94,31 @@ class FuseFileHandle:
         self.has_written = False
         self.error_code = 0
         """The errno of every close and fsync after pages of a memory mapping were lost."""
+        self._data_number, self._is_large = 0, False
+
+    def pin_content(self) -> None:
+        """Restrict the handle to the file's current content, so that a reader gets only one version."""
+        self._data_number, self._is_large = self.file.data_number, self.file.inode.size > SPAN_BYTES
+
+    def restart(self) -> None:
+        """Let a reader continue with the file's current content."""
+        if self._data_number:
+            self.pin_content()
+
+    @property
+    def is_outdated(self) -> bool:
+        """True if the pinned content has been replaced atomically."""
+        return self._data_number != 0 and self._data_number != self.file.data_number
+
+    @property
+    def may_have_mixed_versions(self) -> bool:
+        """True if the kernel may have continued a large file with its replacement's pages or size."""
+        return self._is_large and self.is_outdated
+
+    def check_content(self) -> None:
+        """Raise ESTALE instead of continuing one version of a file with another (invariant 26)."""
+        if self.is_outdated:
+            refuse(errno.ESTALE)
 
     @property
     def is_writable(self) -> bool:
@@ -284,6 +310,7 @@ class MountState:
         """Drop the state of a file that is closed and has nothing left to flush."""
         if file.node.file is file:
             file.node.file = None
+            self.tree.names.orphans.pop(file.node.ino, None)
         if file.deferred_create is not None:  # the file will never be created
             self.deferred = {key: deferred for key, deferred in self.deferred.items() if deferred is not file}
         self.files.discard(file)

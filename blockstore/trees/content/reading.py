@@ -2,6 +2,10 @@
 
 The storage key, span heads and span bases are read atomically. Blocks are read together with their head
 again. If the head has changed in between, the read raises `PreconditionFailed` and the caller restarts it.
+
+A missing span is a hole only while its file exists (invariant 26). Every lookup of spans therefore includes
+the storage key, which must still have the same data number and a size that covers the range. An orphan's key
+outlasts its spans, so only the client that holds the orphan may take a missing span for a hole.
 """
 
 from __future__ import annotations
@@ -28,15 +32,17 @@ from blockstore.models.tree_blocks import (
     decode_bits,
     overlay_blocks,
 )
+from blockstore.trees.context import TreeContext
 from blockstore.trees.storage import SPANS_PER_REQUEST, fetch_value, fetch_values
 
 KEYS_PER_REQUEST = 250
 
 
 async def read_file(
-    session: VolumeSession, storage_key: bytes, at: int, start: int, end: int, timeout: TimeLimit
+    tree: TreeContext, storage_key: bytes, start: int, end: int, timeout: TimeLimit
 ) -> tuple[Inode, bytes] | None:
     """Return the inode and bytes [start, end) of the file at `storage_key`, or None if the key is gone."""
+    session, at = tree.session, tree.at
     first = (min(start, SPAN_BYTES), min(end, SPAN_BYTES))
     cached = None if at or first[0] == first[1] else await session.fetch_cached(storage_key, *first, timeout)
     if cached is not None:
@@ -48,15 +54,14 @@ async def read_file(
     if looked is None:
         return None
     inode = decode_inode(looked.meta, "a file")
-    return inode, await read_rest(session, storage_key, looked, inode, at, start, end, timeout)
+    return inode, await read_rest(tree, storage_key, looked, inode, start, end, timeout)
 
 
 async def read_rest(
-    session: VolumeSession,
+    tree: TreeContext,
     storage_key: bytes,
     looked: FetchedVersion,
     inode: Inode,
-    at: int,
     start: int,
     end: int,
     timeout: TimeLimit,
@@ -70,23 +75,14 @@ async def read_rest(
     if end <= start:
         return b""
     pieces: list[bytes] = []
-    if inode.has_blocks:
-        for first in range(start // SPAN_BYTES, -(-end // SPAN_BYTES), SPANS_PER_REQUEST):
-            last = first + SPANS_PER_REQUEST
-            low, high = max(start, first * SPAN_BYTES), min(end, last * SPAN_BYTES)
-            pieces += (await read_spans(session, storage_key, inode, at, low, high, timeout))[1]
-        return pieces[0] if len(pieces) == 1 else b"".join(pieces)
-    if start < SPAN_BYTES:
-        first_span = await fetch_value(session, looked, timeout, at)
+    if start < SPAN_BYTES and not inode.has_blocks:
+        first_span = await fetch_value(tree.session, looked, timeout, tree.at)
         pieces.append(first_span[: end - start].ljust(min(end, SPAN_BYTES) - start, b"\0"))
-    spans = range(max(1, start // SPAN_BYTES), -(-end // SPAN_BYTES))
-    for first in range(spans.start, spans.stop, SPANS_PER_REQUEST):
-        batch = range(first, min(first + SPANS_PER_REQUEST, spans.stop))
-        ranges = [_piece(span, start, end)[1:] for span in batch]
-        keys = [span_key(inode.data, span) for span in batch]
-        results = await session.look_up_many(keys, ranges, at, timeout, SPANS_PER_REQUEST)
-        values = await fetch_values(session, results, at, timeout)
-        pieces += [data.ljust(high - low, b"\0") for (low, high), data in zip(ranges, values, strict=True)]
+        start = SPAN_BYTES
+    while start < end:
+        high = min(end, (start // SPAN_BYTES + SPANS_PER_REQUEST) * SPAN_BYTES)
+        pieces += (await read_spans(tree, storage_key, inode, start, high, timeout))[1]
+        start = high
     return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
 
@@ -96,19 +92,15 @@ def _piece(span: int, start: int, end: int) -> SpanSlice:
 
 
 async def read_spans(
-    session: VolumeSession,
-    storage_key: bytes,
-    inode: Inode,
-    at: int,
-    start: int,
-    end: int,
-    timeout: TimeLimit,
+    tree: TreeContext, storage_key: bytes, inode: Inode, start: int, end: int, timeout: TimeLimit
 ) -> tuple[FetchedVersion, list[bytes]]:
     """Return the storage key's entry and bytes [start, end), split by span, from one consistent read.
 
     Raises:
-        PreconditionFailed: The content is no longer stored under `inode.data`, or changed during the read.
+        PreconditionFailed: The file no longer has this range under `inode.data`, changed during the read, or
+            is an orphan that another client may be deleting.
     """
+    session, at = tree.session, tree.at
     pieces = [_piece(span, start, end) for span in range(start // SPAN_BYTES, -(-end // SPAN_BYTES))]
     keys, ranges = [storage_key], [(0, 0) if pieces[0].span else pieces[0][1:]]
     for span, low, high in pieces:
@@ -121,8 +113,11 @@ async def read_spans(
         looked is None
         or current is None
         or (current.data, current.has_blocks) != (inode.data, inode.has_blocks)
+        or current.size < end
     ):
-        raise PreconditionFailed("The file was replaced during the read.")
+        raise PreconditionFailed("The file was replaced or truncated during the read.")
+    if None in span_results and not tree.names.keeps_spans(storage_key, current.ino):
+        raise PreconditionFailed("The file was deleted during the read.")
     bases = span_results if pieces[0].span else [looked, *span_results[inode.has_blocks :]]
     values = await fetch_values(session, bases, at, timeout)
     if not inode.has_blocks:

@@ -101,9 +101,13 @@ def resolve_target_path(tree: blockstore.FileTree, path: str, name: str) -> str:
 
 
 def write_file_to_stream(tree: blockstore.FileTree, path: str, stream: BinaryIO) -> None:
-    """Copy a file from the tree to a binary stream in pieces."""
-    for start in range(0, tree.stat(path).st_size or 1, PIECE_BYTES):
-        stream.write(tree.read(path, start, PIECE_BYTES))
+    """Copy one version of a file from the tree to a binary stream, or raise `OSError` with `ESTALE`."""
+    with tree.open(path, "rb", buffering=0) as file:
+        rest = file.seek(0, os.SEEK_END)  # A file that keeps growing must not keep the command running.
+        file.seek(0)
+        while data := file.read(min(rest, PIECE_BYTES)):
+            stream.write(data)
+            rest -= len(data)
 
 
 def target_exists_error(path: str) -> AlreadyExists:

@@ -1,7 +1,8 @@
 """Model-based simulation of file trees under crashes: `python -m tests.support.simulation.trees`.
 
 Each client's directory and its snapshots must match a model, and an interrupted operation must be atomic. In
-a shared directory all clients change the same names, and the tree must stay consistent.
+a shared directory all clients change the same names, and the tree must stay consistent. Each seed
+also races readers against every kind of change (`tree_readers.py`).
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from typing import Any
 import trio
 
 from blockstore import aio
+from tests.support.simulation import tree_readers
 from tests.support.simulation.scenario import SimScenario, run
 
 NAMES = ["a", "b", "c"]
@@ -292,6 +294,7 @@ def main() -> int:
             break
         try:
             done = try_seed(seed + n_seeds)
+            tree_readers.try_seed(seed + n_seeds)
         except BaseException:
             print(f"FAILED: python -m tests.support.simulation.trees --seed {seed + n_seeds}")
             raise

@@ -12,6 +12,7 @@ inside it. Such a directory therefore has one node for each `SnapshotRoot` throu
 from __future__ import annotations
 
 import errno
+import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -193,3 +194,4 @@ class FuseNodeTable:
     def mark_unlinked(self, ino: int) -> None:
         """Record that an open file has lost its last name."""
         self.moved(ino, orphan_key(ino))
+        self._now.tree.names.hold_orphan(ino, time.time())

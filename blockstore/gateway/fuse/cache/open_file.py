@@ -121,6 +121,16 @@ class OpenFile(Generic[NodeT]):
         return self.kernel_generation < self.generation
 
     @property
+    def data_number(self) -> int:
+        """The data number of the stored content, which changes when that is replaced atomically."""
+        return self._stored.data
+
+    @property
+    def keeps_spans(self) -> bool:
+        """False if another client may be deleting the file's data, so that missing spans are not holes."""
+        return self._access.tree.names.keeps_spans(self.node.storage_key, self.node.ino)
+
+    @property
     def version(self) -> int:
         """The latest stored version that this object has seen."""
         return self._version
@@ -184,6 +194,8 @@ class OpenFile(Generic[NodeT]):
     def _note_fetched(self, inode: Inode) -> None:
         if (inode.writes, inode.mtime) != (self._stored.writes, self._stored.mtime):
             self.generation += 1
+        if inode.data != self._stored.data:
+            self._first_span = self._unfetched_version = None
         self._stored = inode
 
     def resolve_version(self) -> None:
@@ -210,9 +222,9 @@ class OpenFile(Generic[NodeT]):
                 and not self._stored.has_blocks
             ):
                 expected = self._version
-                version, [first] = await self.fetch(0, min(self._stored.size, SPAN_BYTES))
+                version, spans = await self.fetch(0, SPAN_BYTES)
                 if version == expected == self._version:
-                    self._first_span = first
+                    self._first_span = b"".join(spans)
             self._first_read = None
 
     def read_now(self, start: int, n_bytes: int) -> bytes | None:
@@ -253,7 +265,12 @@ class OpenFile(Generic[NodeT]):
             end = min(start + n_bytes, self.inode.size)
             if end <= start:
                 return b""
-            base = await self._read_stored(start, min(end, self._base_bytes))
+            base_end = min(end, self._base_bytes)
+            base = await self._read_stored(start, base_end)
+            if len(base) < base_end - start:  # another client has truncated the file
+                await self.reload()
+                end = max(start, min(end, self.inode.size))
+                base = base[: end - start]
             return self._dirty.overlay(base.ljust(end - start, b"\0"), start)
 
     def may_change(self, *, by_appending: bool = False) -> bool:
@@ -702,15 +719,17 @@ class OpenFile(Generic[NodeT]):
     async def fetch(self, start: int, end: int) -> tuple[int, list[bytes]]:
         """Fetch a byte range of the stored file, and return the file's version and the data of each span.
 
-        The inode and the data are read at the same point in time.
+        The inode and the data are read at the same point in time. The data ends where the file does.
         """
         await self._access.wait_until_stored(self.node.storage_key)
-        at, cache, storage_key = self._access.at, self._access.inode_cache, self.node.storage_key
+        tree, cache, storage_key = self._access.tree, self._access.inode_cache, self.node.storage_key
         for _ in range(LOOKUP_ATTEMPTS_MAX):
+            if start >= self._stored.size:
+                return self._version, []
             load, seen = cache.begin(), list[tuple[bytes, VersionedInode]]()
             try:
                 looked, data = await read_spans(
-                    self._session, storage_key, self._stored, at, start, end, TIMEOUT_SECONDS
+                    tree, storage_key, self._stored, start, min(end, self._stored.size), TIMEOUT_SECONDS
                 )
                 seen.append(
                     (storage_key, VersionedInode(decode_inode(looked.meta, "a file"), looked.sequence))
@@ -719,6 +738,7 @@ class OpenFile(Generic[NodeT]):
                 result = await self._access.find(self.node)
                 if result is None:
                     refuse(errno.ESTALE)
+                self.adopt(result[1])
                 self._note_fetched(result[1].inode)
                 storage_key = self.node.storage_key
                 continue
@@ -728,4 +748,6 @@ class OpenFile(Generic[NodeT]):
                 return looked.sequence, data
             await self.reload()
             storage_key = self.node.storage_key
+        if not self.keeps_spans:
+            refuse(errno.ESTALE)
         raise Unavailable("Could not read the file because other clients kept modifying it.")

@@ -85,6 +85,8 @@ class FileHandlers:
         number, start, n_bytes, *_ = p.READ_IN.unpack_from(r.body)
         handle = self._state.handles[number]
         assert isinstance(handle, FuseFileHandle)
+        if handle.is_outdated:
+            return None
         file, end = handle.file, min(start + n_bytes, handle.file.inode.size)
         if end <= SPAN_BYTES and file.inode.size <= SPAN_BYTES:
             return file.read_now(start, n_bytes)
@@ -136,7 +138,7 @@ class FileHandlers:
         handle = self._state.handle(number)
         file = handle.file
         is_idle = file.is_clean and not file.busy.locked() and not self._locks.has_locks(file.node, owner)
-        return b"" if is_idle and not handle.error_code else None
+        return b"" if is_idle and not handle.error_code and not handle.is_outdated else None
 
     def release_now(self, r: FuseRequest) -> bytes | None:
         """Handle RELEASE inline if it needs no I/O, and otherwise return None."""
@@ -287,7 +289,11 @@ class FileHandlers:
         node.cached = content_stamp(file.inode)
         if _is_cached_read(flags):
             node.read_stamp = node.cached
-        return p.OPEN_OUT.pack(self._state.add_handle(FuseFileHandle(node, file, flags)), mode, 0)
+        handle = FuseFileHandle(node, file, flags)
+        # The NFS server shares one handle between clients, and keeps it after they have closed the file.
+        if not (handle.is_writable or node.access.at or self._state.export is not None):
+            handle.pin_content()
+        return p.OPEN_OUT.pack(self._state.add_handle(handle), mode, 0)
 
     async def _create(self, r: FuseRequest) -> bytes:
         """Handle CREATE by creating and opening a file, deferring the commit if possible."""
@@ -404,9 +410,23 @@ class FileHandlers:
         return p.encode_entry(inode, node.id, 0) + self._finish_open(node, file, flags)
 
     async def _read(self, r: FuseRequest) -> Reply:
-        """Handle READ, using prefetched data unless the handle has `O_DIRECT`."""
+        """Handle READ, or fail if another client has replaced or truncated what the kernel expects."""
         number, start, n_bytes, *_ = p.READ_IN.unpack_from(r.body)
         handle = self._state.handle(number)
+        file, end = handle.file, min(start + n_bytes, handle.file.inode.size)
+        if not start and not handle.may_have_mixed_versions:
+            handle.restart()
+        handle.check_content()
+        generation = file.generation
+        reply = await self._read_handle(handle, start, n_bytes)
+        handle.check_content()
+        if file.inode.size < end and file.generation != generation and not handle.flags & os.O_DIRECT:
+            # After the notice of that change, the kernel would pad a short reply and keep its old size.
+            refuse(errno.ESTALE)
+        return reply
+
+    async def _read_handle(self, handle: FuseFileHandle, start: int, n_bytes: int) -> Reply:
+        """Read a range, using prefetched data unless the handle has `O_DIRECT`."""
         file, end = handle.file, min(start + n_bytes, handle.file.inode.size)
         if handle.flags & os.O_DIRECT or file.inode.size <= SPAN_BYTES:
             return await file.read(start, n_bytes)
@@ -497,6 +517,9 @@ class FileHandlers:
                     await file.revalidate()
                 await self._state.drop_stale_pages(file)
                 await self._state.page_drops.wait(file.node.id)
+            handle.restart()
+        if handle.may_have_mixed_versions:
+            refuse(errno.ESTALE)
         if handle.error_code:
             if r.op == FuseOp.FSYNC:
                 self._state.incomplete.note_reported(file.node.ino)

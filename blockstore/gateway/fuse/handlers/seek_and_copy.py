@@ -46,7 +46,7 @@ class SeekAndCopyHandlers:
     async def _fetch_data_keys(self, file: OpenFile[FuseNode]) -> tuple[bool, Sequence[bytes]]:
         """Return whether the inode's key holds data, and the sorted keys of the file's other data.
 
-        Ranges without a key are holes.
+        Ranges without a key are holes, so raise ESTALE if the keys may have been deleted with the file.
         """
         result = await file.node.access.find(file.node)
         if result is None:
@@ -55,17 +55,24 @@ class SeekAndCopyHandlers:
         keys = await span_keys(
             self._state.tree.session, seen.inode.data, TIMEOUT_SECONDS, file.node.access.at
         )
+        current = await file.node.access.find(file.node)
+        if current is None or current[1].inode.data != seen.inode.data or not file.keeps_spans:
+            refuse(errno.ESTALE)
+        await file.catch_up(current[1])
         return bool(looked.size), keys
 
     async def _seek(self, r: FuseRequest) -> bytes:
         """Handle LSEEK by flushing and finding the next data or hole, in whole spans."""
         number, start, whence, _ = p.LSEEK_IN.unpack_from(r.body)
-        file = self._state.handle(number).file
+        handle = self._state.handle(number)
+        file = handle.file
         await file.flush()
+        handle.check_content()
         size = file.inode.size
         if start >= size or whence not in (os.SEEK_DATA, os.SEEK_HOLE):
             refuse(errno.ENXIO if start >= size else errno.EINVAL)
         (has_inline_data, keys), index = await self._fetch_data_keys(file), start // SPAN_BYTES
+        handle.check_content()
         data_spans = {*map(span_of, keys), *([0] if has_inline_data else [])}
         if whence == os.SEEK_DATA:
             span = min((span for span in data_spans if span >= index), default=None)
@@ -104,6 +111,7 @@ class SeekAndCopyHandlers:
         async with source.busy, file.busy:
             if not (source.is_clean and file.is_clean):  # written to since the flush
                 refuse(errno.EOPNOTSUPP)
+            self._state.handle(source_handle).check_content()
             shared_end = await self._share_range(source, file, start, end)
             if shared_end == start:
                 refuse(errno.EOPNOTSUPP)
@@ -124,6 +132,8 @@ class SeekAndCopyHandlers:
             refuse(errno.ESTALE)
         (source_inode, source_sequence), (inode, sequence) = source_result[1], target_result[1]
         if inode.size > start or source_inode.size != source.inode.size:  # another client has written
+            return start
+        if source_inode.data != source.data_number or not source.keeps_spans:
             return start
         spans = range(start // SPAN_BYTES, -(-end // SPAN_BYTES))
         keys = await span_keys(access.session, source_inode.data, TIMEOUT_SECONDS)

@@ -236,6 +236,8 @@ class RecordedFiles:
             handle = self._state.handles[number] = FuseFileHandle(file.node, file, record.flags)
             handle.error_code = errno.EIO if record.has_lost_writes else record.error_code
             file.n_open += 1
+            if file.node.storage_key.startswith(b"g") and not file.node.is_unlinked_elsewhere:
+                self._state.tree.names.hold_orphan(file.node.ino, file.inode.ctime / 1e9)
 
     async def _reopen_all(self, node_ids: list[int]) -> dict[int, OpenFile[FuseNode]]:
         """Return the files that still exist, by node ID."""
