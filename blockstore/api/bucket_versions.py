@@ -68,26 +68,37 @@ class VersionMethods:
         mode: RetentionMode | None = None,
         days: int | None = None,
         *,
+        remove_default: bool = False,
         timeout: TimeLimit = OPERATION_SECONDS,
     ) -> None:
-        """Enable versioning and Object Lock permanently, and replace the default retention.
+        """Enable versioning and Object Lock permanently, and optionally change the default retention.
 
-        The default applies to versions that are written from now on. A call without arguments removes an
+        The default applies to versions that are written from now on. A call without arguments keeps an
         existing default. In a clone, inherited retention dates and legal holds take effect again.
 
         Args:
             mode: `"governance"`, which the role `write` can bypass, or `"compliance"`, which no role can.
             days: How long each new version is retained.
+            remove_default: Give new versions no retention. Existing versions keep theirs.
 
         Raises:
-            InvalidRequest: Only one of the arguments was given, or a node runs an older release.
+            InvalidRequest: Only one of `mode` and `days` was given, they were combined with `remove_default`,
+                or a node runs an older release.
             PermissionDenied: The credential needs the role `write`. Nothing was changed.
         """
         from blockstore.client.versions import change_versioning
         from blockstore.objects.versions.locks import lock_setting
 
+        _check_flag("remove_default", remove_default)
         setting = lock_setting(mode, days)
-        await change_versioning(self._session, lambda _: setting, timeout)
+        if remove_default and mode is not None:
+            raise InvalidRequest("Pass either a mode and days, or remove_default, but not both.")
+        keeps_default = mode is None and not remove_default
+        await change_versioning(
+            self._session,
+            lambda current: current if keeps_default and current.is_locked else setting,
+            timeout,
+        )
 
     def versions(
         self, prefix: str = "", *, timeout: TimeLimit = OPERATION_SECONDS

@@ -95,7 +95,7 @@ def lock(name: str, mode: RetentionMode | None, days: int | None, no_default: bo
                 else f"Object Lock cannot be turned off. Lock bucket {name}"
             )
             confirm(f"{_describe_default(mode, days)} {question}", yes)
-            bucket.set_lock(mode, days)
+            bucket.set_lock(mode, days, remove_default=no_default)
         _print_setting(bucket)
 
 

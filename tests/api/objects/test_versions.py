@@ -127,6 +127,18 @@ async def test_inherited_locks_count_only_in_a_locked_clone(store, bucket):
         await clone.delete_version("a", written.sequence, bypass_governance=True)
 
 
+async def test_default_retention_is_removed_only_explicitly(bucket):
+    await bucket.set_lock("compliance", 30)
+    await bucket.set_lock()
+    with pytest.raises(InvalidRequest):
+        await bucket.set_lock("governance", 1, remove_default=True)
+    setting = await bucket.versioning()
+    assert (setting.mode, setting.days) == ("compliance", 30)
+    await bucket.set_lock(remove_default=True)
+    setting = await bucket.versioning()
+    assert (setting.is_locked, setting.mode, setting.days) == (True, None, None)
+
+
 async def test_locked_bucket_is_deleted_only_without_versions(store, bucket, monkeypatch):
     await bucket.set_lock("governance", 2)
     await bucket.put("a", b"1")
