@@ -24,6 +24,7 @@ from blockstore.codec.messages import (
     VolumeView,
 )
 from blockstore.config import OPERATION_SECONDS
+from blockstore.devices.claims import take_over_unclaimed
 from blockstore.devices.diff import RangeCursor
 from blockstore.devices.fencing import DeviceWriterState, grow, take_over
 from blockstore.devices.guards import (
@@ -42,7 +43,7 @@ from blockstore.devices.reading import (
 )
 from blockstore.devices.rollback import OnRestored, check_nodes, has_changes, roll_back
 from blockstore.devices.writing import DeviceWriter
-from blockstore.errors import InvalidRequest
+from blockstore.errors import InvalidRequest, PreconditionFailed
 from blockstore.hidden_names import HidesNames
 from blockstore.models.block import RangeChange, check_range, check_size
 from blockstore.models.object_history import Restored
@@ -424,4 +425,19 @@ async def open_for_writing(
 ) -> BlockDevice:
     """Take over from the device's previous writer and return a writable handle."""
     writer = await take_over(session, new_wake, timeout)
+    return BlockDevice(session, view, writer.size, writer)
+
+
+async def open_unless_claimed(
+    session: VolumeSession, view: VolumeView, new_wake: Callable[[], WakeEvent], timeout: TimeLimit
+) -> BlockDevice:
+    """Take over like `open_for_writing`, but raise `PreconditionFailed` if an NBD gateway uses the device."""
+    try:
+        writer = await take_over_unclaimed(session, new_wake, timeout, force=False)
+    except PreconditionFailed as error:
+        error.next_step = (
+            "Pass writable=False to leave the device to its guest. To take it away, call "
+            "`block_device(name, writable=True)`."
+        )
+        raise
     return BlockDevice(session, view, writer.size, writer)

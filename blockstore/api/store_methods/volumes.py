@@ -147,6 +147,7 @@ class VolumeMethods(StoreBase):
         policy: str | None = None,
         durability: str | None = None,
         exist_ok: bool = False,
+        writable: bool = True,
         new_wake: Callable[[], WakeEvent] = new_event,
         timeout: TimeLimit = OPERATION_SECONDS,
     ) -> device_api.BlockDevice:
@@ -159,10 +160,14 @@ class VolumeMethods(StoreBase):
             size: The size in bytes or as text such as `"20G"`, up to 64 TiB.
             policy: The storage policy, as for `create_bucket`.
             durability: A durability target, as for `create_bucket`.
-            exist_ok: If the device exists with the same size, policy and target, take over as its writer.
+            exist_ok: If the device exists with the same size, policy and target, use that one.
+            writable: Take over as the device's only writer. If false, the handle is read-only, and the writer
+                of an existing device is not disturbed.
 
         Raises:
             AlreadyExists: The name is in use, and either `exist_ok` is false or the settings differ.
+            PreconditionFailed: An NBD gateway is using the existing device, and `writable` is true. Its guest
+                keeps the disk.
         """
         block.check_device_name(name)
         size = block.check_size(to_size_bytes(size))
@@ -170,9 +175,8 @@ class VolumeMethods(StoreBase):
         message = self._creation(name, block.KIND, policy, durability, exist_ok=True)
         view = require_volume(await self._control(message, timeout))
         session = self._session(name, block.KIND, view.volume)
-        if not await device_fencing.make_header(
-            session, size, timeout
-        ):  # An interrupted creation leaves no header.
+        is_new = await device_fencing.make_header(session, size, timeout)
+        if not is_new:  # An interrupted creation leaves no header.
             if not exist_ok:
                 raise AlreadyExists(device_reading.describe_device(name), "block device", name)
             existing_size = await device_reading.fetch_size(session, 0, timeout)
@@ -183,7 +187,11 @@ class VolumeMethods(StoreBase):
                     "block device",
                     name,
                 )
-        return await device_api.open_for_writing(session, view, new_wake, timeout)
+        if not writable:
+            return device_api.BlockDevice(session, view, size)
+        if is_new:
+            return await device_api.open_for_writing(session, view, new_wake, timeout)
+        return await device_api.open_unless_claimed(session, view, new_wake, timeout)
 
     @explain_missing_await("device = await store.block_device(...)")
     async def block_device(

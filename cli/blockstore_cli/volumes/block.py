@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, cast
 
@@ -39,9 +38,8 @@ from blockstore_cli.volumes.device_guards import (
     force_option,
     open_unclaimed,
     report_fence,
-    warn_of_takeover,
 )
-from blockstore_cli.volumes.image_formats import peek_header, warn_of_image_format
+from blockstore_cli.volumes.image_formats import check_raw_image, peek_header
 from blockstore_cli.volumes.kinds import BLOCK
 
 PLAUSIBLE_SIZE_MIN = 4 * KiB
@@ -186,9 +184,6 @@ def create(name: str, n_bytes: int, policy: str, durability: str | None, exist_o
     SIZE can be up to 64T. If --store is a missing or empty directory, an embedded store is created there
     first.
     """
-    if exist_ok:
-        with suppress(BlockStoreError), settings().open() as store:  # Neither has to exist yet.
-            warn_of_takeover(store.block_device(name))
     device = create_volume(BLOCK, name, n_bytes, policy=policy, durability=durability, exist_ok=exist_ok)
     print_result(
         {"name": device.name, "size_bytes": n_bytes, "policy": device.policy},
@@ -272,8 +267,9 @@ def read(source: str, target: str, offset: int, length: int | None) -> None:
 @click.argument("name", metavar="DEVICE")
 @click.argument("source", metavar="FILE|-")
 @click.option("--offset", type=BYTES, default=0, help="Start writing at this byte offset.")
+@click.option("--unconverted", is_flag=True, help="Write the bytes of a qcow2 or similar image as they are.")
 @force_option
-def write(name: str, source: str, offset: int, force: bool) -> None:
+def write(name: str, source: str, offset: int, unconverted: bool, force: bool) -> None:
     """Write a file or standard input to a block device.
 
     The data is durable when the command returns. Any other client that is writing to the device loses write
@@ -284,6 +280,8 @@ def write(name: str, source: str, offset: int, force: bool) -> None:
         check_regular_file(path)
     with settings().open() as store:
         reader = store.block_device(name)  # Check the size before taking over from the current writer.
+        if not unconverted:
+            check_raw_image(peek_header(path), source)
         n_bytes = path.stat().st_size if path is not None else 0
         if offset + n_bytes > reader.size:
             raise InvalidRequest(
@@ -292,7 +290,6 @@ def write(name: str, source: str, offset: int, force: bool) -> None:
             )
         device = open_unclaimed(store, view_of(reader), force)
         report_fence(device)
-        warn_of_image_format(peek_header(path), source)
         progress = ProgressLine("written", 1, n_bytes)
         if path is None:
             n_bytes = copy_from_stream(device, sys.stdin.buffer, offset)

@@ -62,17 +62,6 @@ def report_fence(device: blockstore.BlockDevice) -> None:
         )
 
 
-def warn_of_takeover(device: blockstore.BlockDevice) -> None:
-    """Warn that a plain takeover, which needs no --force, displaces the gateway that uses the device."""
-    status = device.claim_status()
-    if status.in_use:
-        print_notice(
-            f"Warning: {device.name} is in use by the NBD gateway on host {escape_name(status.host)}. This "
-            "command takes the device over, and that gateway then refuses it until you stop its client and "
-            f"run `blockstore nbd forget {device.name}`."
-        )
-
-
 def describe_claim(device: blockstore.BlockDevice) -> tuple[dict[str, object], dict[str, str]]:
     """Return the JSON fields and the table rows for `block show`."""
     status = device.claim_status()

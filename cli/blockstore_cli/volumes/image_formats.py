@@ -7,22 +7,29 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+from blockstore.errors import InvalidRequest
 from blockstore.formatting import escape_name
-from blockstore_cli.output import print_notice
 
 HEADER_BYTES = 32
-_FORMATS = {b"QFI\xfb": "qcow2", b"KDMV": "VMDK", b"COWD": "VMDK", b"# Disk DescriptorFile": "VMDK"}
+_FORMATS = {
+    b"QFI\xfb": "qcow2", b"KDMV": "VMDK", b"COWD": "VMDK", b"# Disk DescriptorFile": "VMDK",
+    b"vhdxfile": "VHDX", b"conectix": "VHD", b"<<< Oracle VM Virtual": "VDI", b"<<< QEMU VM Virtual": "VDI",
+}  # fmt: skip
 
 
-def warn_of_image_format(header: bytes, source: str) -> None:
-    """Print a warning if `header` is the start of a disk image that is not raw."""
+def check_raw_image(header: bytes, source: str) -> None:
+    """Raise `InvalidRequest` if `header` is the start of a disk image that is not raw."""
     for magic, name in _FORMATS.items():
         if header.startswith(magic):
-            print_notice(
-                f"Warning: the input is a {name} image. It is written unconverted, so a machine cannot use "
-                "the device as a raw disk. To convert the image, run: qemu-img convert -O raw "
-                f"{escape_name(shlex.quote('IMAGE' if source == '-' else source))} disk.raw"
+            error = InvalidRequest(
+                f"The input is a {name} image, which a machine cannot use as a disk. Nothing was written."
             )
+            image = escape_name(shlex.quote("IMAGE" if source == "-" else source))
+            error.next_step = (
+                f"Convert it with `qemu-img convert -O raw {image} disk.raw`, and write disk.raw. To store the "
+                "image's own bytes, pass --unconverted."
+            )
+            raise error
 
 
 def peek_header(path: Path | None) -> bytes:

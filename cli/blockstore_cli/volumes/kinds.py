@@ -206,7 +206,7 @@ BLOCK = VolumeKindSpec(
     ),
     columns=(SIZE, POLICY, CLONE_OF),
     default_stats=(("size", "size_bytes"), *COMMON_STATS),
-    create=lambda store, *args, **kwargs: store.create_block_device(*args, **kwargs),
+    create=lambda store, *args, **kwargs: store.create_block_device(*args, writable=False, **kwargs),
     open=lambda store, name: store.block_device(name),
     views=lambda store: store.block_devices(),
     delete=lambda store, name, **kwargs: store.delete_block_device(name, **kwargs),

@@ -1,4 +1,4 @@
-"""Commands refuse, force or warn when an NBD gateway has claimed a block device."""
+"""Commands refuse or force a change when an NBD gateway has claimed a block device."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from blockstore.backup.volume import BackupVolume
 from blockstore.devices import guards
 from blockstore.devices.claims import DeviceClaim, claim_device
-from blockstore.errors import Unavailable
+from blockstore.errors import PreconditionFailed, Unavailable
 from blockstore.ids import KiB
 from blockstore_cli.backup import restore_device
 from blockstore_cli.volumes import block, common_commands
@@ -104,11 +104,20 @@ def test_write_is_refused_until_forced(command, store, device, tmp_path):
     assert (device.claim_status().fenced, store.block_device("vm").read(0, 1)) == (True, b"x")
 
 
-def test_plain_takeover_warns(command, store, device):
+def test_creating_an_existing_device_leaves_it_to_its_writer(command, store, device):
+    command("block", "create", "vm", "8K", "--exist-ok")
+    device.write(0, b"x")
     claim(store)
-    words = ["block", "create", "vm", "8K", "--exist-ok"]
-    assert mentions(command(*words).err, "host-7", "nbd forget vm")
-    assert "host-7" not in command(*words).err
+    command("block", "create", "vm", "8K", "--exist-ok")
+    with pytest.raises(PreconditionFailed, match="host-7"):
+        store.create_block_device("vm", 8 * KiB, exist_ok=True)
+    assert store.create_block_device("vm", 8 * KiB, exist_ok=True, writable=False).read(0, 1) == b"x"
+    assert device.claim_status().in_use
+
+
+def test_explicit_takeover_ends_the_claim(command, store, device):
+    claim(store)
+    store.block_device("vm", writable=True)
     command("block", "resize", "vm", "4K", "--yes")
     assert not device.claim_status().fenced
 

@@ -433,6 +433,6 @@ def test_create_commands_forward_options(say: ScriptedCommands) -> None:
         assert store.asked == [
             ("create_bucket", "b", {**usual, **changed, "exist_ok": False}),
             ("create_bucket", "b", {**usual, **changed, "exist_ok": True}),
-            ("create_block_device", "v", MiB, {**usual, **changed, "exist_ok": False}),
+            ("create_block_device", "v", MiB, {**usual, **changed, "exist_ok": False, "writable": False}),
         ]
         store.asked.clear()
