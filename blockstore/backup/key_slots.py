@@ -8,7 +8,6 @@ is also accepted in lowercase and without dashes. This module does no I/O.
 from __future__ import annotations
 
 import base64
-import codecs
 import hashlib
 import re
 import unicodedata
@@ -19,6 +18,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from blockstore.codec.decode_errors import MALFORMED
 from blockstore.codec.files.backup_file import FORMAT_VERSION
+from blockstore.codec.text_file import UTF_16_MARKS, decode_text_file
 from blockstore.errors import Corrupt, InvalidRequest, UnknownFormat
 from blockstore.ids import MiB
 
@@ -44,14 +44,23 @@ class KeySlot(msgspec.Struct, frozen=True):
     digest: str = ""  # SHA-256 of the other fields, to detect damage without the secret
 
 
-def read_secret(content: bytes, description: str) -> str:
-    """Decode a secret from the content of a file. Raise InvalidRequest if it is empty."""
-    is_utf_16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    encoding = "utf-16" if is_utf_16 else "utf-8-sig"
+def read_secret(content: bytes, description: str, *, is_new: bool = False) -> str:
+    """Return the secret in the content of a key file, as `docs/formats/backup.md` defines it.
+
+    Raises:
+        InvalidRequest: The file is empty, or `is_new` is true and the file is not text. A passphrase in
+            another encoding would become a key that nobody can type.
+    """
     try:
-        secret = content.decode(encoding).strip()
-    except UnicodeDecodeError:
-        secret = content.hex()  # binary content is a valid secret too
+        if is_new:
+            decode_text_file(content, marks=UTF_16_MARKS)
+        secret = decode_text_file(content, is_exact=True, marks=UTF_16_MARKS).strip()
+    except ValueError as error:
+        if is_new:
+            raise InvalidRequest(
+                f"{description} is not text: {error}. Encode a key of random bytes with `base64`."
+            ) from None
+        secret = content.hex()
     if not secret:
         raise InvalidRequest(f"{description} is empty.")
     return secret

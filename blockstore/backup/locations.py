@@ -73,12 +73,12 @@ def fetch_key_change(location: RepositoryLocation) -> float | None:
     return None
 
 
-def read_key_file(path: str | os.PathLike[str]) -> str:
+def read_key_file(path: str | os.PathLike[str], *, is_new: bool = False) -> str:
     """Return the secret in a key file.
 
     Raises:
-        InvalidRequest: The file is unusable or empty.
+        InvalidRequest: The file is unusable or empty, or `is_new` is true and it is not text.
         PermissionDenied: Other users can read the file.
     """
     name = os.fspath(path)
-    return read_secret(read_secret_file(name, "key file"), f"The key file {name!r}")
+    return read_secret(read_secret_file(name, "key file"), f"The key file {name!r}", is_new=is_new)

@@ -1,44 +1,41 @@
-"""Decoding of hand-edited text files.
+"""Decoding of the text files that people write: configuration, credentials, secrets, patterns and names.
 
-A leading byte order mark selects the Unicode encoding and is stripped. The default is UTF-8. All line endings
-are converted to newlines.
+Nothing is guessed. A file is UTF-8 unless a byte order mark declares another Unicode encoding.
 """
 
 from __future__ import annotations
 
 import codecs
 import io
+from collections.abc import Mapping
+from typing import Final
 
-_BYTE_ORDER_MARKS = (
-    (codecs.BOM_UTF8, "UTF-8"),
-    (codecs.BOM_UTF32_LE, "UTF-32-LE"),  # Must precede UTF-16, whose mark is a prefix of this one.
-    (codecs.BOM_UTF32_BE, "UTF-32-BE"),
-    (codecs.BOM_UTF16_LE, "UTF-16-LE"),
-    (codecs.BOM_UTF16_BE, "UTF-16-BE"),
-)
-
-
-def has_byte_order_mark(content: bytes) -> bool:
-    return any(content.startswith(mark) for mark, _ in _BYTE_ORDER_MARKS)
+UTF_16_MARKS: Final = {codecs.BOM_UTF16_LE: "UTF-16", codecs.BOM_UTF16_BE: "UTF-16"}
+# UTF-32 comes first, because its little-endian mark starts with that of UTF-16.
+WIDE_MARKS: Final = {codecs.BOM_UTF32_LE: "UTF-32", codecs.BOM_UTF32_BE: "UTF-32", **UTF_16_MARKS}
+NOT_MARKED: Final = "it contains NUL characters and may be UTF-16 without a byte order mark; save it as UTF-8"
 
 
-def decode_unicode(content: bytes) -> str:
-    """Decode by the byte order mark, or as UTF-8, and keep NULs and line ends. Raises ValueError."""
-    mark, encoding = next(
-        (candidate for candidate in _BYTE_ORDER_MARKS if content.startswith(candidate[0])), (b"", "UTF-8")
-    )
+def decode_text_file(
+    content: bytes, *, is_exact: bool = False, marks: Mapping[bytes, str] = WIDE_MARKS
+) -> str:
+    """Return the text of a file, without its byte order mark and with newlines as line endings.
+
+    Args:
+        is_exact: Keep line endings and NUL characters.
+        marks: The accepted encodings besides UTF-8, by their byte order marks.
+
+    Raises:
+        ValueError: The content is not text. The message names the cause and what to do.
+    """
+    encoding = next((name for mark, name in marks.items() if content.startswith(mark)), "UTF-8")
     try:
-        return content[len(mark) :].decode(encoding)
+        text = content.decode("utf-8-sig" if encoding == "UTF-8" else encoding)
     except UnicodeDecodeError as error:
-        line = content[len(mark) :][: error.start].decode(encoding, "replace").count("\n") + 1
+        line = error.object[: error.start].decode(error.encoding, "replace").count("\n") + 1
         raise ValueError(f"line {line} is not valid {encoding}; save the file as UTF-8") from None
-
-
-def decode_text_file(content: bytes) -> str:
-    """Decode a text file and normalize its line endings. Raises ValueError with advice for the user."""
-    text = decode_unicode(content)
+    if is_exact:
+        return text
     if "\0" in text:
-        raise ValueError(
-            "it contains NUL characters and may be UTF-16 without a byte order mark; save the file as UTF-8"
-        )
+        raise ValueError(NOT_MARKED)
     return io.StringIO(text, newline=None).read()

@@ -2,8 +2,11 @@
 
 Each path is matched against the rules in order, from the top directory down. The first matching rule decides,
 and a path that matches none is copied. Excluded directories are not entered. This follows "FILTER RULES" in
-rsync(1), and `tests/unit/api/rsync_cases.txt` records rsync's actual behavior. There are two differences: `?`
-matches a character instead of a byte, and `--exclude '- x'` matches that literal name.
+rsync(1), and `tests/unit/sync/rsync_cases.txt` records rsync's actual behavior. Here, `?` matches a character
+instead of a byte, and `--exclude '- x'` matches that literal name.
+
+A pattern that silently matches nothing would upload private files. Unlike in rsync, composed and decomposed
+accents are therefore equal, a leading `./` anchors a pattern, and a backslash is refused outside brackets.
 
 Each name in a list is copied with its descendants. Rules apply to these, but not to their ancestors.
 """
@@ -11,11 +14,13 @@ Each name in a list is copied with its descendants. Rules apply to these, but no
 from __future__ import annotations
 
 import re
+import unicodedata
 from collections.abc import Iterable, Iterator
 from copy import copy
 from typing import NamedTuple
 
 from blockstore.errors import InvalidRequest
+from blockstore.formatting import escape_name
 
 PATTERN_MAX = 1_024
 """No name is longer than this, and much longer patterns are slow to compile."""
@@ -125,7 +130,10 @@ class FilterRule(NamedTuple):
         if self.only_folders and not is_folder:
             return False
         text = name.rpartition("/")[2] if self.basename_only else name
-        return self.wildcard.matches(text + "/" * (self.appends_slash and is_folder))
+        text += "/" * (self.appends_slash and is_folder)
+        return self.wildcard.matches(text) or (
+            not text.isascii() and self.wildcard.matches(unicodedata.normalize("NFC", text))
+        )
 
 
 class PathFilter:
@@ -202,12 +210,12 @@ INCLUDE_ALL = PathFilter()
 
 
 def _spellings(rule: str) -> list[str]:
-    """Return the rule, and also the rule without its line ending if it has one.
+    """Return the rule, and its variants without a line ending and with composed accents.
 
     The ending may be left over from reading a file, but it is also legal in a name.
     """
-    stripped = rule[:3] + rule[3:].rstrip("\r\n")
-    return [rule] if stripped == rule else [rule, stripped]
+    spellings = [rule, rule[:3] + rule[3:].rstrip("\r\n")]
+    return list(dict.fromkeys(spellings + [unicodedata.normalize("NFC", text) for text in spellings]))
 
 
 def parse_rule(rule: str) -> FilterRule:
@@ -221,6 +229,12 @@ def parse_rule(rule: str) -> FilterRule:
         raise InvalidRequest(
             f"A pattern can have at most {PATTERN_MAX:,} characters, but this one has {len(pattern):,}."
         )
+    if any(token[0].startswith("\\") for token in _TOKEN.finditer(pattern)):
+        raise InvalidRequest(
+            f"The pattern '{escape_name(pattern)}' has a backslash, which could separate directories or "
+            "escape a character. Separate directories with '/', and write '[*]' for a literal '*'."
+        )
+    pattern = re.sub(r"^(\./+)+", "/", pattern)
     only_folders = len(pattern) > 1 and pattern.endswith("/")
     pattern = pattern[: len(pattern) - only_folders]
     is_wild, crosses = re.search(r"[*?[]", pattern) is not None, "**" in pattern

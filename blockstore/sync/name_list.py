@@ -1,23 +1,21 @@
 """Parser for the name lists that `--files-from` reads.
 
-A list has one name per line, or NULs between the names as `find -print0` writes them. UTF-16 and UTF-32 text
-is full of NULs too. Splitting it at them would yield single characters, and `.` or `/` selects the entire
-source, so the encoding is determined first and a list that could be either is refused.
+A list is a text file with one name per line, or exact bytes with NULs between the names, as `find -print0`
+writes them. UTF-16 and UTF-32 text is full of NULs too. Splitting it at them would yield single characters,
+and `.` or `/` selects the entire source, so a list that may be such text without a mark is refused.
 """
 
 from __future__ import annotations
 
+import codecs
 import os
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import NamedTuple
 
-from blockstore.codec.text_file import decode_text_file, decode_unicode, has_byte_order_mark
+from blockstore.codec.text_file import NOT_MARKED, WIDE_MARKS, decode_text_file
 
-_WIDE_ENCODINGS = ("UTF-32-LE", "UTF-32-BE", "UTF-16-LE", "UTF-16-BE")
 _BYTE_ORDER_MARK = "\ufeff"
 _DOS_END_OF_FILE = "\x1a"
-_UNKNOWN_ENCODING = "it appears to be UTF-16 text; save the file as UTF-8"
 
 
 class NameList(NamedTuple):
@@ -49,11 +47,12 @@ def parse_name_list(content: bytes) -> NameList:
     Raises:
         ValueError: The encoding is invalid or ambiguous. The message says what to do.
     """
-    text = _decode(content)
+    is_bytes = b"\0" in content and not content.startswith((codecs.BOM_UTF8, *WIDE_MARKS))
+    text = os.fsdecode(content) if is_bytes else decode_text_file(content, is_exact=True)
     if "\0" in text:
         names = [name for name in text.split("\0") if name]
         if _looks_like_wide_text(names):
-            raise ValueError(_UNKNOWN_ENCODING)
+            raise ValueError(NOT_MARKED)
         return NameList(names, is_exact=True)
     lines = text.removesuffix(_DOS_END_OF_FILE).split("\n" if "\n" in text else "\r")
     # Next to lines that end in a bare LF, a CR may belong to the name, as in macOS's `Icon\r`.
@@ -62,19 +61,6 @@ def parse_name_list(content: bytes) -> NameList:
     # Concatenated files have a byte order mark at the start of each part.
     names = [line.removeprefix(_BYTE_ORDER_MARK) for line in lines]
     return NameList([name for name in names if name], is_exact=False)
-
-
-def _decode(content: bytes) -> str:
-    """Decode a name list as Unicode if that is detected, otherwise as local file names."""
-    if has_byte_order_mark(content):
-        return decode_unicode(content)
-    if b"\n" in content.split(b"\0") and b"\0" in content:  # `cmd /u` writes UTF-16 without a mark
-        for encoding in _WIDE_ENCODINGS:
-            with suppress(UnicodeDecodeError):
-                text = content.decode(encoding)
-                if "\n" in text and "\0" not in text:
-                    return text
-    return os.fsdecode(content)  # local file names need not be UTF-8
 
 
 def _looks_like_wide_text(names: Sequence[str]) -> bool:
@@ -88,10 +74,12 @@ def _looks_like_wide_text(names: Sequence[str]) -> bool:
 
 def _clean(line: str) -> str:
     """Strip whitespace and enclosing quotes, and turn backslashes into slashes."""
-    name = line.strip()
-    if len(name) > 2 and name[0] == name[-1] == '"':
-        name = name[1:-1]
-    return name.replace("\\", "/")
+    return strip_quotes(line.strip()).replace("\\", "/")
+
+
+def strip_quotes(line: str) -> str:
+    """Return the line without enclosing double quotes."""
+    return line[1:-1] if len(line) > 2 and line[0] == line[-1] == '"' else line
 
 
 def _is_root(name: str) -> bool:

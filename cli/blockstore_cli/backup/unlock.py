@@ -113,25 +113,25 @@ def read_new_secret(key_file: Path | None, *, another: bool = False) -> str:
 
     With `another`, the passphrase in the environment is ignored because it belongs to an existing key.
     """
-    secret = None if another and key_file is None else _read_configured_secret(key_file)
+    secret = None if another and key_file is None else _read_configured_secret(key_file, is_new=True)
     if secret is not None:
         return secret
     hint = "Pass the new key with --new-key-file FILE" if another else SECRET_HINT
     secret = _prompt_passphrase("New passphrase", hint)
     if _prompt_passphrase("Repeat passphrase", hint) != secret:
         raise InvalidRequest("The passphrases do not match. Nothing was changed.")
-    return secret
+    return read_secret(secret.encode("utf-8", "surrogateescape"), "The passphrase", is_new=True)
 
 
-def _read_configured_secret(key_file: Path | None) -> str | None:
+def _read_configured_secret(key_file: Path | None, *, is_new: bool = False) -> str | None:
     """Return the secret from the key file or the environment, or None if neither is set."""
     if key_file is not None:
-        return read_key_file(key_file)
+        return read_key_file(key_file, is_new=is_new)
     text = os.environ.get(PASSPHRASE_VARIABLE)
     return (
         text
         if text is None
-        else read_secret(text.encode("utf-8", "surrogateescape"), f"${PASSPHRASE_VARIABLE}")
+        else read_secret(text.encode("utf-8", "surrogateescape"), f"${PASSPHRASE_VARIABLE}", is_new=is_new)
     )
 
 

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple, TypeVar
 import click
 
 from blockstore.errors import InvalidRequest, of_path
-from blockstore.sync.filter_rules import PathFilter
-from blockstore.sync.name_list import NameList, decode_lines, parse_name_list
+from blockstore.sync.filter_rules import PathFilter, parse_rule
+from blockstore.sync.name_list import NameList, decode_lines, parse_name_list, strip_quotes
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
@@ -126,10 +126,15 @@ def _read_rules(source: str) -> list[str]:
                 f"Line {number} of {source} is '!', which is rsync's rule for clearing all earlier "
                 "patterns. That rule is not supported. Remove the line."
             )
-        # Padding is invisible in an editor but legal in a name. Match both spellings, because --delete
-        # deletes the files that a pattern was meant to protect if it does not match.
-        for spelling in dict.fromkeys((line, line.strip())):
-            rules.append(spelling if spelling.startswith(("+ ", "- ")) else f"- {spelling}")
+        # Editors and Windows tools add padding and quotes, which are also legal in a name. Match each
+        # spelling, because a pattern that does not match lets its files be uploaded or deleted.
+        for spelling in dict.fromkeys((line, line.strip(), strip_quotes(line.strip()))):
+            rule = spelling if spelling.startswith(("+ ", "- ")) else f"- {spelling}"
+            try:
+                parse_rule(rule)
+            except InvalidRequest as error:
+                raise InvalidRequest(f"Line {number} of {source} cannot be used. {error}") from error
+            rules.append(rule)
     return rules
 
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 import blockstore
+from blockstore.codec.text_file import decode_text_file
 from blockstore.daemon.setup.node_directory import sync_directory
 from blockstore.errors import InvalidRequest, NotFound, of_path
 from blockstore.portability import SYSTEM_NAMES
@@ -103,9 +104,9 @@ def _read_required(values: Mapping[str, str], name: str) -> str:
     if path is None:
         return values[name]
     try:
-        return Path(path).read_text().rstrip("\r\n")
-    except UnicodeDecodeError:
-        raise InvalidRequest(f"{path}, which {name}_FILE names, must contain text.") from None
+        return decode_text_file(Path(path).read_bytes()).rstrip("\n")
+    except ValueError as error:
+        raise InvalidRequest(f"{path}, which {name}_FILE names, cannot be read: {error}.") from None
     except OSError as error:
         raise of_path(error, path) from None
 

@@ -26,8 +26,8 @@ def check_raw_image(header: bytes, source: str) -> None:
             )
             image = escape_name(shlex.quote("IMAGE" if source == "-" else source))
             error.next_step = (
-                f"Convert it with `qemu-img convert -O raw {image} disk.raw`, and write disk.raw. To store the "
-                "image's own bytes, pass --unconverted."
+                f"Convert it with `qemu-img convert -O raw {image} disk.raw`, and write disk.raw. To store "
+                "the image's own bytes, pass --unconverted."
             )
             raise error
 

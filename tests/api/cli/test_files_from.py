@@ -25,8 +25,6 @@ NUMBERS = itertools.count()
 SPELLINGS = {
     "utf-16": CRLF.encode("utf-16"),
     "utf-16-be": ("\ufeff" + LINES).encode("utf-16-be"),
-    "utf-16-le-no-mark": CRLF.encode("utf-16-le"),
-    "utf-16-be-no-mark": LINES.encode("utf-16-be"),
     "utf-16-nul-separated": LINES.replace("\n", "\0").encode("utf-16"),
     "utf-32": LINES.encode("utf-32"),
     "utf-8-mark": CRLF.encode("utf-8-sig"),
@@ -77,6 +75,10 @@ def test_empty_list_selects_nothing(store, direction: str, content: bytes) -> No
 @pytest.mark.parametrize(
     "content",
     [
+        CRLF.encode("utf-16-le"),
+        LINES.encode("utf-16-be"),
+        "docs/日本\n.\n".encode("utf-32-le"),
+        "a.txt\ndocs/bü\n".encode("cp1252"),
         "a.txt".encode("utf-16-le"),  # no mark and no line end
         LINES.encode("utf-16")[:-1],  # truncated
         b"a.txt\n" + CRLF.encode("utf-16-le") + b"b\r\n",  # appended to by different tools

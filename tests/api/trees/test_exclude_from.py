@@ -62,6 +62,8 @@ FILTERED = {"a.txt", "#notes", "old.tmp", "café/old"}
         pytest.param(codecs.BOM_UTF16_BE + PATTERNS.replace("\n", "\r").encode("utf-16-be"), id="be-cr"),
         pytest.param("\ufeff*.tmp\n\ufeff/café/\x1a".encode(), id="concatenated"),
         pytest.param("*.tmp \n\t/café/\n".encode(), id="padded"),
+        pytest.param("*.tmp\n/cafe\u0301/\n".encode(), id="decomposed"),
+        pytest.param('"*.tmp"\n./café\n'.encode(), id="quoted-and-relative"),
         pytest.param("+ a.txt\n- *.tmp\n- /café/\n- a.*\n".encode(), id="rsync-prefixes"),
     ],
 )
@@ -89,7 +91,9 @@ def test_unusable_file_is_refused_before_any_change(download: Download) -> None:
     Path("no-bom").write_bytes("*.tmp\n".encode("utf-16-le"))
     Path("clearing").write_text("*.tmp\n!\n")
     Path("too-long").write_text("x" * 2_000)
-    for path in ("missing", "source", "", "latin-1", "no-bom", "clearing", "too-long"):
+    Path("windows").write_text("café\\old\r\n")
+    Path("escape").write_text("café\\*\r\n")
+    for path in ("missing", "source", "", "latin-1", "no-bom", "clearing", "too-long", "windows", "escape"):
         assert download("--exclude-from", path, code=InvalidRequest.exit_code) == UNTOUCHED
 
 

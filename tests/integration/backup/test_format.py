@@ -89,8 +89,25 @@ def test_key_file_may_have_a_bom_and_newlines(saved: bytes) -> None:
     assert key_slots.read_secret(saved, "The key file") == "Grüße"
 
 
-def test_a_key_file_may_be_random_bytes_but_not_empty() -> None:
-    assert key_slots.read_secret(b"\xff\x00\x81", "The key file") == "ff0081"
+@pytest.mark.parametrize(
+    ("saved", "secret"),
+    [
+        (b"\xff\x00\x81", "ff0081"),
+        ("Grüße".encode("cp1252"), "4772fcdf65"),
+        ("ab".encode("utf-16-le"), "a\0b\0"),
+        ("\ufeffa".encode("utf-32-le"), "\0a\0"),
+        ("\ufeffa".encode("utf-32-be"), "0000feff00000061"),
+    ],
+)
+def test_key_file_that_is_not_text_opens_only_existing_keys(saved: bytes, secret: str) -> None:
+    assert key_slots.read_secret(saved, "The key file") == secret
+    with pytest.raises(InvalidRequest, match="base64"):
+        key_slots.read_secret(saved, "The key file", is_new=True)
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+def test_key_file_keeps_its_inner_line_ends_and_is_not_empty(is_new: bool) -> None:
+    assert key_slots.read_secret(b"a\r\nb\r\n", "The key file", is_new=is_new) == "a\r\nb"
     with pytest.raises(InvalidRequest, match="empty"):
         key_slots.read_secret(b"\xef\xbb\xbf\r\n", "The key file")
 

@@ -27,7 +27,22 @@ def excluded_names(selection: PathFilter) -> list[str]:
 
 @pytest.mark.parametrize(("rules", "names"), cases(), ids=" ".join)
 def test_rules_match_rsync(rules: list[str], names: list[str]) -> None:
-    assert excluded_names(PathFilter(rules)) == names
+    if "\\" in rules[0] and not rules[0].startswith("- ["):
+        with pytest.raises(InvalidRequest, match="backslash"):
+            PathFilter(rules)
+    else:
+        assert excluded_names(PathFilter(rules)) == names
+
+
+def test_brackets_match_special_characters() -> None:
+    assert excluded_names(PathFilter(["- a[*]b", "- back[\\\\]slash"])) == ["a*b", "back\\slash"]
+
+
+@pytest.mark.parametrize("pattern", ["/é/é", "/e\u0301/é", "e\u0301/?", "[e\u0301]/*", "./é/é"])
+@pytest.mark.parametrize("name", ["é/é", "e\u0301/e\u0301", "é/e\u0301"])
+def test_accents_match_however_they_are_composed(pattern: str, name: str) -> None:
+    selection = PathFilter([f"- {pattern}"])
+    assert (selection.reaches(name), selection.reaches("ü/ü")) == (False, True)
 
 
 def test_file_list_selects_names_and_descendants() -> None:
