@@ -292,6 +292,7 @@ class BlockingConnection:
         """Discard all buffered input and output."""
         self._inbox.drop()
         self._outbox.drop()
+        self.flow = FlowMonitor(self._inbox, self._outbox)
         self.is_unflushed = False
 
     # --- frames

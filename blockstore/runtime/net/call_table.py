@@ -26,12 +26,12 @@ PendingCall = tuple[OnResponse, CallDeadline, bytes, int]
 class CallTable:
     """The calls of one connection. The transport adds and removes `pending` ones directly, for speed."""
 
-    __slots__ = ("_has_pulses", "last_answered_id", "last_id", "pending")
+    __slots__ = ("has_pulses", "last_answered_id", "last_id", "pending")
 
     def __init__(self) -> None:
         self.pending: dict[int, PendingCall] = {}
         self.last_id = self.last_answered_id = 0
-        self._has_pulses = False
+        self.has_pulses = False
 
     def next_id(self) -> int:
         """Return an unused 32-bit call ID, skipping the reserved 0 and IDs still pending after a wrap."""
@@ -43,7 +43,7 @@ class CallTable:
                 return call_id
 
     def on_pulse(self, pulse: Pulse, now: float) -> None:
-        self._has_pulses = True
+        self.has_pulses = True
         advancing = set(pulse.advancing)
         for call_id, attempt in self._attempts():
             attempt.is_delivered = _has_reached(pulse.last_call_id, call_id)
@@ -61,7 +61,7 @@ class CallTable:
                 attempt.on_moved(sent_at)
             if call_id == arriving_id:
                 attempt.on_moved(heard_at)
-            elif not attempt.is_overtaken or (self._has_pulses and attempt.hold_seconds):
+            elif not attempt.is_overtaken or (self.has_pulses and attempt.hold_seconds):
                 attempt.on_moved(heard_at - attempt.held_seconds)
             attempt.on_heard(now if attempt.is_only_route else heard_at)
 
@@ -73,7 +73,7 @@ class CallTable:
     def take_all(self) -> list[OnResponse]:
         """Remove all calls because the connection has ended, and return their callbacks."""
         pending, self.pending = self.pending, {}
-        self._has_pulses = False
+        self.has_pulses = False
         return [call[0] for call in pending.values()]
 
     def next_expiry(self) -> float:

@@ -119,6 +119,10 @@ class RecordStream(SecureStream):
         n_buffers = (self._input is not None) + (self._output is not None)
         return n_buffers * BUFFER_BYTES + (0 if self._leftover is None else self._leftover.nbytes)
 
+    @property
+    def is_inside_record(self) -> bool:
+        return self._input is not None if self._tls is None else self._tls.is_inside_record
+
     def close(self) -> None:
         self._input = self._output = self._leftover = self._error = None
         self._opener = self._idle_opener = self._tls = None

@@ -124,7 +124,7 @@ class RpcSocket:
 
     @property
     def is_inside_frame(self) -> bool:
-        return self._inbox.is_inside_frame
+        return self.flow.is_inside_frame(self._sock)
 
     @property
     def sent_bytes(self) -> int:

@@ -108,7 +108,6 @@ class RpcServerConnection:
         "_rpc_socket",
         "_since",
         "_sock",
-        "_swept_call_id",
         "_wire",
         "counted_bytes",
         "handler",
@@ -128,7 +127,7 @@ class RpcServerConnection:
         self.name = name
         self._since = self._last_received = self._busy_at = listener.clock.now()
         self._calls: dict[RealCall, None] = {}
-        self._last_call_id = self._swept_call_id = self._gate_steps = 0
+        self._last_call_id = self._gate_steps = 0
         self._is_admitted = False  # the gate has admitted the next payload
         self._is_close_logged = False
         self._is_refused = False
@@ -214,11 +213,9 @@ class RpcServerConnection:
         """Send a pulse if a request is pending or arriving."""
         listener, rpc_socket = self._listener, self._rpc_socket
         is_moving = rpc_socket.flow.has_moved
-        has_tls = listener.ssl_context is not None
-        is_inside_record = has_tls and is_moving and self._last_call_id == self._swept_call_id
         is_moving |= rpc_socket.is_gated and listener.gate.n_steps != self._gate_steps
-        self._swept_call_id, self._gate_steps = self._last_call_id, listener.gate.n_steps
-        if self._calls or rpc_socket.is_inside_frame or is_inside_record:
+        self._gate_steps = listener.gate.n_steps
+        if self._calls or rpc_socket.is_inside_frame:
             advancing = [
                 call.call_id for call in list(self._calls) if has_advanced(call, listener.find_progress)
             ]

@@ -56,6 +56,11 @@ class SecureStream:
         """An estimate of the memory that transfers have added to the stream."""
         raise NotImplementedError
 
+    @property
+    def is_inside_record(self) -> bool:
+        """Whether the stream holds ciphertext that it has not yet decrypted, as part of a record is."""
+        raise NotImplementedError
+
     def shrink(self) -> None:
         """Free the buffers that grow again on demand."""
 
@@ -88,7 +93,7 @@ class SecureStream:
 class TlsStream(SecureStream):
     __slots__ = (
         "_error", "_incoming", "_is_closed_by_peer", "_is_established", "_outgoing", "_scratch", "_unsent",
-        "_was_short", "fill_bytes_peak",
+        "_wants_input", "_was_short", "fill_bytes_peak",
     )  # fmt: skip
 
     def __init__(
@@ -113,12 +118,16 @@ class TlsStream(SecureStream):
         self._scratch = memoryview(bytearray(4 * KiB))  # grows whenever a `recv` fills it
         self._unsent: Buffer = b""  # ciphertext that precedes the content of `_outgoing`
         self._error: ssl.SSLError | None = None
-        self._is_established = self._is_closed_by_peer = self._was_short = False
+        self._is_established = self._is_closed_by_peer = self._wants_input = self._was_short = False
 
     @property
     def grown_bytes(self) -> int:
         n_bytes = self.batch_bytes_peak + self.fill_bytes_peak  # OpenSSL's buffers never shrink.
         return n_bytes * 4 // 3 if n_bytes > RECORD_BYTES else 0  # BUF_MEM_grow adds a third.
+
+    @property
+    def is_inside_record(self) -> bool:
+        return self._wants_input
 
     def close(self) -> None:
         self._error = None  # Its traceback refers to this stream.
@@ -206,7 +215,7 @@ class TlsStream(SecureStream):
         if self._error is not None:
             return 0
         read, incoming = self.session.read, self._incoming
-        filled, size = 0, buffer.nbytes
+        filled, size, self._wants_input = 0, buffer.nbytes, False
         try:
             while True:
                 count: int = read(size - filled, buffer[filled:])  # type: ignore[assignment]
@@ -216,7 +225,7 @@ class TlsStream(SecureStream):
                 if not count or filled == size or not incoming.pending:
                     break
         except ssl.SSLWantReadError:
-            pass  # OpenSSL keeps the incomplete record
+            self._wants_input = True  # OpenSSL keeps the incomplete record
         except ssl.SSLZeroReturnError:
             self._is_closed_by_peer = True
         except ssl.SSLError as error:
