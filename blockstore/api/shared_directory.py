@@ -21,11 +21,17 @@ from blockstore.codec.messages import Hello
 from blockstore.daemon.setup.node_directory import READER, NodeDirectory, NodeFile
 from blockstore.errors import BlockStoreError, ConnectionLost, NotAStore, NotFound, StoreLocked
 from blockstore.portability import peer_process
-from blockstore.runtime.disk.directory_lock import DirectoryLock, find_holder, is_holder_starting
+from blockstore.runtime.disk.directory_lock import (
+    DirectoryLock,
+    find_holder,
+    is_holder_starting,
+    read_last_writer,
+)
 from blockstore.runtime.file_creation import create_directory
 from blockstore.runtime.interfaces import Address
 from blockstore.runtime.machine.fork_safety import cancel_close_on_fork, close_socket_on_fork, no_forks
 from blockstore.runtime.machine.monotonic import monotonic
+from blockstore.runtime.machine.stopped_processes import StopDetector
 from blockstore.runtime.net.deferred_codec import DeferredCodec
 from blockstore.runtime.net.peer_identity import HelloExchange
 from blockstore.runtime.net.sockets import connect_trusted_unix
@@ -89,6 +95,8 @@ class SharedDirectory:
         self._prepare_for_server()  # before the caller's timeout begins
         self._search_started = monotonic()  # When the search for a server began.
         self._was_missing = False  # Whether the last attempt began before the store existed.
+        self._listener: int | None = None  # The process that accepted the last attempt's connection.
+        self._stops = StopDetector()
 
     @property
     def as_cluster(self) -> ClusterLocation:
@@ -119,7 +127,7 @@ class SharedDirectory:
         Raises:
             StoreLocked: The server did not respond by the deadline. It may be suspended.
         """
-        self._was_missing = self._needs_creation
+        self._was_missing, self._listener = self._needs_creation, None
         if self._was_missing:
             return None
         address = self._address
@@ -132,6 +140,7 @@ class SharedDirectory:
             return None
         connection = LivenessConnection(sock)
         try:
+            self._listener = peer_process(sock)[0]
             self._greet(connection, address, deadline)
         except BaseException as error:
             connection.close()
@@ -206,9 +215,17 @@ class SharedDirectory:
         elapsed = monotonic() - self._search_started
         return min(max(elapsed / 10, POLL_SECONDS_MIN), POLL_SECONDS_MAX)
 
-    def is_server_starting(self) -> bool:
-        """Return True if the last attempt failed because another process is creating or opening the store."""
-        return self._was_missing or is_holder_starting(self._node.control)
+    def find_busy_server(self) -> int | None:
+        """Return the process that made the last attempt fail, or None if waiting for it is pointless.
+
+        A process is worth waiting for while it creates, opens or closes the store, and while it listens and
+        is not stopped. If it has exited since, so is its successor. An unknown process has the ID 0.
+        """
+        if self._listener is not None:
+            return None if self._stops.is_stopped(self._listener) else self._listener
+        if self._was_missing or is_holder_starting(self._node.control):
+            return read_last_writer(self._node.control)
+        return None
 
     def locked_error(self) -> StoreLocked:
         """Return the error for a search that found no server and could not acquire the lock."""

@@ -30,11 +30,14 @@ PREPARE_SECONDS = 1.0
 """A process that stays a client for this long imports the daemon, which saves 0.25 s at takeover. Most
 commands exit sooner and never pay for the import."""
 
-STARTING_SECONDS_MAX = 60.0
-"""How long a search may last because another process is still starting."""
+BUSY_SECONDS_MAX = 60.0
+"""How long a search waits for one busy server. Each successor gets this time again."""
 
-STARTED_SECONDS = 5.0
-"""How long a server gets to respond after it was last seen starting.
+SEARCH_SECONDS_MAX = 600.0
+"""How long a search waits for all busy servers together."""
+
+RESPONSE_SECONDS = 5.0
+"""How long a server gets to respond after it was last seen busy.
 
 This equals the default timeout. A shorter timeout is never extended, because its caller wants to fail early.
 """
@@ -47,7 +50,7 @@ class SearchedDirectory(Protocol):
 
     def restart_search(self) -> None: ...
     def pause(self) -> float: ...
-    def is_server_starting(self) -> bool: ...
+    def find_busy_server(self) -> int | None: ...
     def locked_error(self) -> StoreLocked: ...
 
 
@@ -86,14 +89,18 @@ class TakeoverDriver(Protocol):
 
 
 class _SearchDeadline:
-    """The end of a search, which a starting server postpones."""
+    """The end of a search, which a server postpones while it starts, greets, opens sessions or closes."""
 
     def __init__(self, now: float, timeout_seconds: float) -> None:
         self.at = now + timeout_seconds
-        self._latest = now + STARTING_SECONDS_MAX if timeout_seconds >= STARTED_SECONDS else self.at
+        self._latest = now + SEARCH_SECONDS_MAX if timeout_seconds >= RESPONSE_SECONDS else self.at
+        self._busy_until: dict[int, float] = {}
 
-    def postpone(self, now: float) -> None:
-        self.at = max(self.at, min(now + STARTED_SECONDS, self._latest))
+    def postpone(self, server: int | None, now: float, seconds: float = 0.0) -> None:
+        """Leave the busy `server`, if there is one, time for a next attempt that takes `seconds`."""
+        if server is not None and self.at < self._latest:
+            busy_until = self._busy_until.setdefault(server, now + BUSY_SECONDS_MAX)
+            self.at = max(self.at, min(now + max(seconds, RESPONSE_SECONDS), busy_until, self._latest))
 
 
 async def serve_or_connect(
@@ -114,11 +121,16 @@ async def serve_or_connect(
         StoreLocked: No server responded and the lock was not released by the deadline.
     """
     deadline = _SearchDeadline(driver.now(), timeout_seconds)
+    session_seconds = RESPONSE_SECONDS
     while await _find_server_or_serve(directory, driver, deadline, retry_on):
+        deadline.postpone(directory.find_busy_server(), driver.now(), session_seconds)
         try:
             await connect(deadline.at)
             return
         except Unavailable as error:
+            if driver.now() >= deadline.at:
+                session_seconds *= 4  # `reach_server` gives its longest attempt less than half of this.
+            deadline.postpone(directory.find_busy_server(), driver.now())
             await _pause(directory, driver, deadline.at, cause=error)
 
 
@@ -185,11 +197,10 @@ async def _find_server_or_serve(
             await driver.serve()
             return False
         except retry_on:
-            if directory.is_server_starting():
-                deadline.postpone(driver.now())
             # A standby has no deadline and must notice a close soon. Its sessions do not wait for it.
             if silent_at <= driver.now() and deadline.at < math.inf:
                 silence_seconds *= 2
+            deadline.postpone(directory.find_busy_server(), driver.now(), silence_seconds)
             await _pause(directory, driver, deadline.at)
 
 

@@ -217,7 +217,11 @@ async def _run_node(
                 async with backend.share():
                     if lock is not None and not read_only:
                         lock.set_starting(False)
-                    yield backend.program, backend.address
+                    try:
+                        yield backend.program, backend.address
+                    finally:
+                        if lock is not None and not read_only:
+                            lock.set_closing()
             finally:  # Also run after an error, because the application may fail on every run.
                 await background.close()
                 if not read_only:

@@ -3,9 +3,9 @@
 It uses `flock(2)` on the file `lock`. The lock belongs to the open file, so it is released however the
 process exits, and one process cannot take the write lock twice. A stopped process keeps its lock.
 
-A holder shows that it is still starting with an open file description lock (fcntl(2)) on one byte of the same
-file. Other processes can test that lock without taking it, also from another container. A mount announces
-itself in the same way, on the byte that belongs to its tree.
+A holder shows that it is starting or closing with an open file description lock (fcntl(2)) on one byte of the
+same file. Other processes can test that lock without taking it, also from another container. A mount
+announces itself in the same way, on the byte that belongs to its tree.
 """
 
 from __future__ import annotations
@@ -90,6 +90,11 @@ class DirectoryLock:
             self._fd, _STARTING_OFFSET, "F_OFD_SETLK", fcntl.F_WRLCK if is_starting else fcntl.F_UNLCK
         )
 
+    def set_closing(self) -> None:
+        """Have other processes wait for the release, as they wait for a holder that is starting."""
+        if self._fd >= 0:  # A forked child has released its copy.
+            self.set_starting(True)
+
     def release(self) -> None:
         """Release the lock. Repeated calls do nothing."""
         cancel_close_on_fork(self)
@@ -108,18 +113,27 @@ class DirectoryLock:
 
 def find_holder(directory: Path) -> int:
     """Return the PID of the lock's current or last holder, or 0 if it is unknown."""
+    return _inspect_lock(directory, _find_holder)
+
+
+def read_last_writer(directory: Path) -> int:
+    """Return the PID that the last exclusive holder recorded, or 0. This is cheap enough for polling."""
+    return _inspect_lock(directory, _read_writer)
+
+
+def _inspect_lock(directory: Path, read_pid: Callable[[int], int]) -> int:
     try:
         fd = _open(directory, os.O_RDONLY)
     except BlockStoreError:
         return 0
     try:
-        return _find_holder(fd)
+        return read_pid(fd)
     finally:
         os.close(fd)
 
 
 def is_holder_starting(directory: Path) -> bool:
-    """Return True if a live process holds the lock and has announced that it is starting."""
+    """Return True if a live process holds the lock and has announced that it is starting or closing."""
     return _is_byte_locked(directory, _STARTING_OFFSET)
 
 
@@ -179,5 +193,9 @@ def _find_holder(fd: int) -> int:
                     return int(fields[4])
     except (OSError, ValueError, IndexError):
         pass
+    return _read_writer(fd)
+
+
+def _read_writer(fd: int) -> int:
     written = os.pread(fd, 32, 0).decode("ascii", "replace").strip()
     return int(written) if written.isdigit() else 0

@@ -195,7 +195,8 @@ class ConnectAttempt:
         """Perform the TLS or hello handshake that identifies both sides. Close the socket on failure."""
         dialling = self._settings
         self.is_accepted = True
-        seconds = LOCAL_OPENING_SECONDS_MAX if sock.family == socket.AF_UNIX else OPENING_SECONDS_MAX
+        can_try_tcp = sock.family == socket.AF_UNIX and not dialling.neighbour
+        seconds = LOCAL_OPENING_SECONDS_MAX if can_try_tcp else OPENING_SECONDS_MAX
         self._set_deadline(seconds, "handshake")
         if dialling.ssl_context is not None:
             return (yield from self._tls_handshake(sock, context_of(dialling.ssl_context)))

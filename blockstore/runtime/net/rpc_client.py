@@ -356,7 +356,8 @@ class RealChannel:
         """Perform the TLS or hello handshake that identifies both sides. Close the socket on failure."""
         network = self._network
         self.is_accepted = True
-        seconds = LOCAL_OPENING_SECONDS_MAX if sock.family == socket.AF_UNIX else OPENING_SECONDS_MAX
+        can_try_tcp = sock.family == socket.AF_UNIX and not network.neighbour
+        seconds = LOCAL_OPENING_SECONDS_MAX if can_try_tcp else OPENING_SECONDS_MAX
         with trio.move_on_after(seconds):
             if network.ssl_context is not None:
                 return await self._secure(sock, context_of(network.ssl_context))

@@ -1,5 +1,7 @@
 """The takeover state machine, driven by scripted results and a fake clock."""
 
+import math
+
 import pytest
 
 from blockstore.api.shared_takeover import reach_server, serve_or_connect, stand_by
@@ -54,8 +56,8 @@ class ScriptedDriver:
     def pause(self):
         return 1.0
 
-    def is_server_starting(self):
-        return self.time < self.starts_until
+    def find_busy_server(self):
+        return 42 if self.time < self.starts_until else None
 
     def locked_error(self):
         return StoreLocked("store", 42)
@@ -93,6 +95,56 @@ def test_wait_for_a_starting_server_is_bounded(timeout, starts_until, fails_at):
     with pytest.raises(StoreLocked):
         run(serve_or_connect(driver, driver, driver.connect, timeout))
     assert driver.time == fails_at
+
+
+@pytest.mark.parametrize(("n_servers", "fails_at"), [(3, 140), (999, 600)])
+def test_each_successor_gets_its_own_time_within_a_bound(n_servers, fails_at):
+    driver = ScriptedDriver(*[("find", False), ("serve", LOCKED)] * 700)
+    driver.find_busy_server = lambda: min(int(driver.time // 40), n_servers - 1)
+    with pytest.raises(StoreLocked):
+        run(serve_or_connect(driver, driver, driver.connect, 5.0))
+    assert driver.time == fails_at
+
+
+class SlowServer(ScriptedDriver):
+    """Needs the same time for every greeting and every session, until it is stopped."""
+
+    def __init__(self, greeting_seconds, session_seconds, stopped_at=math.inf):
+        super().__init__()
+        self.greeting_seconds, self.session_seconds = greeting_seconds, session_seconds
+        self.starts_until = stopped_at
+
+    def _wait(self, seconds, timeout_seconds, error):
+        self.time += min(seconds, timeout_seconds)
+        if seconds > timeout_seconds:
+            raise error
+
+    async def find_server(self, deadline):
+        self._wait(self.greeting_seconds, deadline - self.time, LOCKED)
+        return True
+
+    async def connect(self, deadline):
+        async def open_session(timeout_seconds):
+            self._wait(self.session_seconds, timeout_seconds, Unavailable("silent"))
+
+        await reach_server(self, open_session, bool, deadline)
+
+
+@pytest.mark.parametrize(("greeting_seconds", "session_seconds"), [(7, 0), (0, 7), (3, 3)])
+def test_opening_waits_for_a_busy_server(greeting_seconds, session_seconds):
+    driver = SlowServer(greeting_seconds, session_seconds)
+    run(serve_or_connect(driver, driver, driver.connect, 5.0))
+
+
+@pytest.mark.parametrize("seconds", [(math.inf, 0), (0, math.inf)], ids=["greeting", "session"])
+@pytest.mark.parametrize(
+    ("timeout", "stopped_at", "fails_at"), [(5, 0, 5), (5, math.inf, 65), (2, math.inf, 2)]
+)
+def test_wait_for_a_silent_server_is_bounded(seconds, timeout, stopped_at, fails_at):
+    driver = SlowServer(*seconds, stopped_at)
+    with pytest.raises(StoreLocked):
+        run(serve_or_connect(driver, driver, driver.connect, timeout))
+    assert timeout <= driver.time <= fails_at
 
 
 def test_opening_fails_at_the_deadline():
