@@ -25,6 +25,7 @@ from blockstore.client.timeouts import TimeLimit
 from blockstore.errors import InvalidRequest
 from blockstore.public import public
 from blockstore.runtime.loop.async_compat import is_under_asyncio
+from blockstore.runtime.machine.c_forks import claim_threads
 from blockstore.runtime.machine.fork_safety import no_forks_in_imports
 
 
@@ -86,7 +87,7 @@ def open(
             default is a quarter of the machine's memory, up to 1 GiB. If another process serves the store,
             its budget applies until this process takes over. It cannot be specified for a cluster.
         timeout: How many seconds to wait for the cluster, or for another process that has the store open.
-            A process that is still opening the store gets up to 60 seconds, unless `timeout` is below 5.
+            A process that is starting, busy or closing gets up to 60 seconds, unless `timeout` is below 5.
 
     Raises:
         NotAStore: The directory contains no store and `create` is false.
@@ -97,6 +98,7 @@ def open(
     if isinstance(target, ClusterLocation):
         check_not_read_only(read_only)
         return Store(DeferredOpen(target, timeout), target)
+    claim_threads()
     with no_forks_in_imports:  # This imports the control plane, which a client of a cluster does not need.
         from blockstore.daemon.setup.embedded_directories import check_accepted, find_directories
 

@@ -2,7 +2,8 @@
 
 `_SharedStore` drives the state machine in `shared_takeover.py` with threads. It uses an `EmbeddedBridge`
 while it serves, and otherwise a `ConnectedBridge` and a thread that waits for the server to exit. A forked
-child, or a process that unpickles a store, starts a new search.
+child, or a process that unpickles a store, starts a new search. The child of a fork in C is refused
+(`c_forks.py`).
 
 Threads, locks and sockets belong to the `_SharedStore`. Applications hold a `SharedBridge`, which none of
 these reference, so that an unclosed store can be garbage-collected.
@@ -36,10 +37,12 @@ from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, InvalidRequest
 from blockstore.ids import VolumeId
 from blockstore.models.write_scheduler import WakeEvent
+from blockstore.runtime.machine.c_forks import claim_threads
 from blockstore.runtime.machine.exit_hooks import call_at_exit, cancel_call_at_exit, check_not_finalizing
-from blockstore.runtime.machine.fork_safety import cancel_close_on_fork, close_on_fork
+from blockstore.runtime.machine.fork_safety import cancel_close_on_fork, close_inherited, close_on_fork
 from blockstore.runtime.machine.green_threads import check_real_threads
 from blockstore.runtime.machine.monotonic import monotonic
+from blockstore.runtime.machine.process_id import process_id
 from blockstore.runtime.machine.reentrancy import new_client_lock, run_call, run_inside
 from blockstore.runtime.net import blocking_caller
 
@@ -127,7 +130,7 @@ class _SharedStore:
     @property
     def is_open(self) -> bool:
         """Whether the store is open in this process. It is not in a forked child that has not used it."""
-        return self._bridge is not None
+        return self._bridge is not None and self._pid == process_id()
 
     @property
     def location(self) -> EmbeddedLocation:
@@ -137,7 +140,7 @@ class _SharedStore:
     @property
     def has_node(self) -> bool:
         """Whether this process currently runs the store's node."""
-        return isinstance(self._bridge, EmbeddedBridge)
+        return self.is_open and isinstance(self._bridge, EmbeddedBridge)
 
     def run(self, work: Work[T]) -> T:
         """Run `work` through the current bridge, creating a bridge first if there is none."""
@@ -146,17 +149,19 @@ class _SharedStore:
     def _run_on_bridge(self, work: Work[T]) -> T:
         if self._is_closed:
             check_not_finalizing()
+        if self._pid != process_id():
+            claim_threads()
         return (self._bridge or self._find_bridge()).run_on_client(work)
 
     def read_direct(self, volume: VolumeId, name: str) -> bytes | Literal[False] | None:
         """Return a small object if this process runs the node, which a forked child does not."""
         bridge = self._bridge
-        return None if bridge is None else bridge.read_direct(volume, name)
+        return None if bridge is None or self._pid != process_id() else bridge.read_direct(volume, name)
 
     def stat_direct(self, volume: VolumeId, name: str) -> StoredVersion | Literal[False] | None:
         """Return an object's current version if this process runs the node."""
         bridge = self._bridge
-        return None if bridge is None else bridge.stat_direct(volume, name)
+        return None if bridge is None or self._pid != process_id() else bridge.stat_direct(volume, name)
 
     def new_wake(self) -> WakeEvent:
         """Return a new event that either a thread or a trio task can wait for."""
@@ -164,9 +169,7 @@ class _SharedStore:
 
     def close(self) -> None:
         """Close the store in this process. If this process serves it, calls in other threads fail."""
-        cancel_call_at_exit(self.close)
-        cancel_close_on_fork(self)
-        self._is_closed = True
+        self._mark_closed()
         if self._connection is not None and self._standby_thread is not None:
             self._connection.end()
             self._standby_thread.join(STOP_SECONDS)
@@ -175,13 +178,19 @@ class _SharedStore:
 
     def close_nowait(self) -> None:
         """Close without waiting for threads. The caller guarantees that no operation is in flight."""
-        cancel_call_at_exit(self.close)
-        cancel_close_on_fork(self)
-        self._is_closed = True
+        self._mark_closed()
         if self._connection is not None:
             self._connection.end()
         if self._bridge is not None:
             self._bridge.close_nowait()
+
+    def _mark_closed(self) -> None:
+        if self._pid != process_id():  # The node and the connection belong to the parent.
+            close_inherited()
+            self._begin()
+        cancel_call_at_exit(self.close)
+        cancel_close_on_fork(self)
+        self._is_closed = True
 
     def _begin(self) -> None:
         """Reset the per-process state, initially and after a fork.
@@ -196,10 +205,12 @@ class _SharedStore:
         self._lock = new_client_lock()
         self._connection: LivenessConnection | None = None
         self._standby_thread: threading.Thread | None = None
+        self._pid = process_id()
         close_on_fork(self, self._begin)
 
     def _find_bridge(self) -> EmbeddedBridge | ConnectedBridge:
         """Return the current bridge, first serving the store or connecting to it if necessary."""
+        claim_threads()
         with self._lock:
             if self._is_closed:
                 raise InvalidRequest("This store is closed.")

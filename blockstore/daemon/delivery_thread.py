@@ -21,6 +21,7 @@ import trio
 from blockstore.errors import BlockStoreError
 from blockstore.runtime.log_queue import LogQueue
 from blockstore.runtime.machine.monotonic import monotonic
+from blockstore.runtime.machine.process_id import process_id
 from blockstore.runtime.machine.reentrancy import is_inside, process_state, run_deferred_closes
 
 FLUSH_SECONDS: Final = 3.0
@@ -50,6 +51,11 @@ class _DeliveryThread:
         self._signal = threading.Lock()  # Unlike an `Event`, this is safe in a finalizer.
         self._signal.acquire()
         self.thread = threading.Thread(target=self._run, name="blockstore delivery", daemon=True)
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the thread runs in this process. After a fork in C, Python still takes it for alive."""
+        return process_state.closer_process == process_id() and self.thread.is_alive()
 
     @property
     def has_work(self) -> bool:
@@ -116,7 +122,7 @@ async def delivering_outside() -> AsyncGenerator[Callable[[], Awaitable[None]]]:
         with _lock:
             delivery.loop_threads.remove(threading.get_ident())
             if is_last := not delivery.loop_threads:
-                _current = process_state.wake_closer = None
+                _current = process_state.wake_closer = process_state.closer_process = None
                 delivery.stop()
         if is_last and delivery.thread.is_alive() and not delivery.has_work:
             delivery.thread.join(FLUSH_SECONDS)
@@ -138,14 +144,14 @@ def _start() -> _DeliveryThread:
     delivery = _DeliveryThread()
     with suppress(RuntimeError):  # The interpreter is exiting. Handlers then run inside, and cannot call.
         delivery.thread.start()
-        process_state.wake_closer = delivery.wake
+        process_state.wake_closer, process_state.closer_process = delivery.wake, process_id()
     return delivery
 
 
 def _queue_if_inside(record: logging.LogRecord) -> bool:
     """Return True if the record's handlers may run in this thread. Otherwise queue the record."""
     delivery, thread = _current, threading.get_ident()
-    if delivery is None or record is delivery.delivering or not delivery.thread.is_alive():
+    if delivery is None or record is delivery.delivering or not delivery.is_running:
         return True
     # Under trio, a node shares its loop with the program, whose own records need no detour.
     is_in_loop = thread in delivery.loop_threads and record.name != "blockstore.api"
@@ -162,7 +168,7 @@ def _queue_if_inside(record: logging.LogRecord) -> bool:
 def _flush_at_exit() -> None:
     """Deliver the queued records before the older exit handler of `logging` closes the handlers."""
     delivery, deadline = _current, monotonic() + FLUSH_SECONDS
-    while delivery is not None and delivery.has_work and monotonic() < deadline:
+    while delivery is not None and delivery.is_running and delivery.has_work and monotonic() < deadline:
         time.sleep(POLL_SECONDS)
 
 

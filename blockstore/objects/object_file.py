@@ -9,6 +9,7 @@ unclosed file is therefore also reported with a log warning, which is visible by
 
 from __future__ import annotations
 
+import atexit
 import fcntl
 import io
 import logging
@@ -74,7 +75,7 @@ class ForkGuard:
 
     def __init__(self, name: str, file: BinaryIO) -> None:
         self._name, self._file = name, file
-        self._opener = process_id()
+        self._opener = self._user = process_id()
         self._flag: tuple[_SharedFlags, int] | None = None
         self._is_detached = False
         with no_forks:
@@ -82,6 +83,7 @@ class ForkGuard:
 
     def check_access(self) -> None:
         """Raise InvalidRequest if the contents are in a temporary file of the parent process."""
+        self.detach_if_inherited()
         if self._is_detached:
             raise InvalidRequest(
                 f"Cannot use {self._name!r} in a forked process, because its contents are in a temporary "
@@ -121,8 +123,14 @@ class ForkGuard:
                 "stored its own copy of the file. Open the file after the fork."
             )
 
-    def _detach_temporary_file(self) -> None:
-        """Redirect the descriptor, because closing the file would flush the parent's buffer a second time."""
+    def detach_if_inherited(self) -> None:
+        """Redirect the descriptor, because closing the file would flush the parent's buffer a second time.
+
+        A fork in C runs no hook, so this must also precede every use of the file, including its close.
+        """
+        if self._user == process_id():
+            return
+        self._user = process_id()
         if not self._file.closed and getattr(self._file, "name", None) is not None:  # It has left memory.
             self._is_detached = True
             with open(os.devnull, "r+b", buffering=0) as null:
@@ -145,10 +153,11 @@ def _share_flags() -> None:
 
 def _detach_temporary_files() -> None:
     for guard in list(_guards):
-        guard._detach_temporary_file()
+        guard.detach_if_inherited()
 
 
 os.register_at_fork(before=_share_flags, after_in_child=_detach_temporary_files)
+atexit.register(_detach_temporary_files)
 
 
 def read_text(file: ObjectReader, mode: FileMode) -> io.TextIOWrapper:
@@ -318,6 +327,7 @@ class ObjectWriter(io.BufferedIOBase):
         cancel_call_at_exit(self._report_unclosed)
         self._block.is_close_deferred = False
         try:
+            self._fork_guard.detach_if_inherited()
             self._draft.file.close()
         finally:
             super().close()

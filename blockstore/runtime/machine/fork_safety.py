@@ -2,6 +2,8 @@
 
 An inherited listening socket would accept connections that are never served. An inherited connection would
 hide the parent's exit from the client. An inherited lock would keep the store locked.
+
+A fork in C runs no hooks. Its child calls `close_inherited` once it finds state of another process.
 """
 
 from __future__ import annotations
@@ -10,6 +12,9 @@ import os
 import socket
 import threading
 from collections.abc import Callable
+from contextlib import suppress
+
+from blockstore.runtime.machine.process_id import process_id
 
 no_forks = threading.RLock()
 """Held between opening a descriptor and registering it here."""
@@ -17,7 +22,8 @@ no_forks = threading.RLock()
 no_forks_in_imports = threading.RLock()
 """Held while a thread imports modules, because a child would deadlock on an unfinished import."""
 
-_closers: dict[object, Callable[[], None]] = {}
+_closers: dict[object, tuple[int, Callable[[], None]]] = {}
+"""Each callback, with the process that registered it."""
 
 
 def close_on_fork(owner: object, close: Callable[[], None]) -> None:
@@ -25,7 +31,7 @@ def close_on_fork(owner: object, close: Callable[[], None]) -> None:
 
     The child starts with no registrations, so it must register its own descriptors.
     """
-    _closers[owner] = close
+    _closers[owner] = process_id(), close
 
 
 def cancel_close_on_fork(owner: object) -> None:
@@ -45,13 +51,17 @@ def _close_socket(sock: socket.socket) -> None:
         os.close(fd)
 
 
+def close_inherited() -> None:
+    """Run each close callback that an ancestor of this process registered, once."""
+    for owner, (registrant, close) in _closers.copy().items():
+        if registrant != process_id() and _closers.pop(owner, None) is not None:
+            close()
+
+
 def _close_in_child() -> None:
-    """Release the fork locks and run all registered close callbacks after a fork."""
-    closers = list(_closers.values())
-    _closers.clear()
-    _allow_forks()
-    for close in closers:
-        close()
+    with suppress(RuntimeError):  # uWSGI's --py-call-osafterfork runs only the hooks of the child.
+        _allow_forks()
+    close_inherited()
 
 
 def _stop_forks() -> None:

@@ -1,21 +1,9 @@
-"""A cached process ID for the fork check on every call. `os.getpid` takes 0.5 to 3 us."""
+"""The ID that marks per-process state with its owner.
 
-from __future__ import annotations
+It must never be cached: a fork in C, such as uWSGI's, runs no Python hook that could refresh it.
+"""
 
 import os
+from typing import Final
 
-_id = os.getpid()
-
-
-def _refresh() -> None:
-    """Update the cached process ID."""
-    global _id
-    _id = os.getpid()
-
-
-os.register_at_fork(after_in_child=_refresh)
-
-
-def process_id() -> int:
-    """Return the current process ID, which is refreshed after a fork."""
-    return _id
+process_id: Final = os.getpid

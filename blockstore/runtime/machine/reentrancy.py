@@ -11,7 +11,6 @@ Nothing here takes a lock or starts a thread, so that every function is safe in 
 from __future__ import annotations
 
 import logging
-import os
 import threading
 import weakref
 from collections import deque
@@ -21,6 +20,7 @@ from typing import Any, Final, TypeVar
 
 from blockstore.errors import InvalidRequest
 from blockstore.runtime.machine.monotonic import monotonic
+from blockstore.runtime.machine.process_id import process_id
 
 A = TypeVar("A")
 T = TypeVar("T")
@@ -39,9 +39,12 @@ class _ThreadState(threading.local):
 
 class _ProcessState:
     def __init__(self) -> None:
-        self.closes = deque[Callable[[], object]]()
+        self.closes = deque[tuple[int, Callable[[], object]]]()
+        """Each deferred close, with the process that must run it."""
         self.wake_closer: Callable[[], None] | None = None
         """Wakes the thread that runs `closes`. Without one, the end of the next call runs them."""
+        self.closer_process: int | None = None
+        """The process that has this thread."""
         self.last_call = 0, 0.0
         """The thread and the monotonic time of the latest blocking call."""
 
@@ -93,7 +96,7 @@ def run_call(call: Callable[[A], T], argument: A) -> T:
         return call(argument)
     finally:
         state.is_calling = was_calling
-        if process_state.closes and not was_calling and process_state.wake_closer is None:
+        if process_state.closes and not was_calling and process_state.closer_process != process_id():
             run_deferred_closes()
 
 
@@ -110,7 +113,7 @@ def try_defer_close(close: Callable[[], object]) -> bool:
     """If this thread is inside the store, have another one call `close`, and return True."""
     if not is_inside():
         return False
-    process_state.closes.append(close)
+    process_state.closes.append((process_id(), close))
     if (wake := process_state.wake_closer) is not None:
         wake()
     return True
@@ -120,18 +123,12 @@ def run_deferred_closes() -> None:
     """Run the closes that were handed over. No caller is left to receive their errors."""
     while process_state.closes:
         with suppress(IndexError):  # Another thread took the last one.
-            close = process_state.closes.popleft()
+            process, close = process_state.closes.popleft()
+            if process != process_id():  # The parent's file stays referenced, or a finalizer would flush it.
+                _inherited_closes.append(close)
+                continue
             try:
                 close()
             except Exception as error:
                 subject = getattr(close, "__self__", None)
                 log.error("Closing %r failed, and its last data may not be stored: %s", subject, error)
-
-
-def _reset_after_fork() -> None:
-    """Leave the parent's files to the parent. They stay referenced, because a finalizer would flush them."""
-    _inherited_closes.append(process_state.closes)
-    process_state.closes, process_state.wake_closer = deque(), None
-
-
-os.register_at_fork(after_in_child=_reset_after_fork)

@@ -9,11 +9,10 @@ While the name server is slow or unavailable, callers get the last known address
 
 from __future__ import annotations
 
-import os
 import socket
 import threading
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from typing import Any
 
@@ -21,6 +20,7 @@ import msgspec
 
 from blockstore.runtime.loop.lazy_trio import trio
 from blockstore.runtime.machine.monotonic import monotonic
+from blockstore.runtime.machine.process_id import process_id
 from blockstore.runtime.machine.reentrancy import new_client_lock, run_inside
 
 AddressInfos = Sequence[tuple[socket.AddressFamily, socket.SocketKind, int, str, Any]]
@@ -97,17 +97,18 @@ class NameCache:
 
     def __init__(self) -> None:
         self._addresses: dict[str, AddressInfos] = {}
-        self.forget_queries()
+        # Locks and queries are kept by process, because their threads do not survive a fork.
+        self._locks: dict[int, AbstractContextManager[object]] = {}
+        self._queries: dict[tuple[int, str], _Query] = {}
 
-    def forget_queries(self) -> None:
-        """Reset the state that belongs to threads, which do not survive a fork."""
-        self._lock = new_client_lock()
-        self._queries: dict[str, _Query] = {}
+    @property
+    def _lock(self) -> AbstractContextManager[object]:
+        return self._locks.get(process_id()) or self._locks.setdefault(process_id(), new_client_lock())
 
     def resolve(self, host: str) -> AddressInfos:
         """Return the host's TCP addresses with port 0, or raise OSError. This blocks."""
         with self._lock:
-            query = self._queries.get(host) or self._start_query(host)
+            query = self._queries.get((process_id(), host)) or self._start_query(host)
             is_known = bool(self._addresses.get(host))
         query.is_done.wait(query.started_at + FRESH_RESULT_SECONDS - monotonic() if is_known else None)
         if addresses := self._addresses.get(host):
@@ -123,7 +124,7 @@ class NameCache:
             threading.Thread(target=run_inside, args=(work,), name="name query", daemon=True).start()
         except RuntimeError as error:
             raise socket.gaierror(socket.EAI_AGAIN, f"Cannot look up {host!r}: {error}") from error
-        self._queries[host] = query
+        self._queries[process_id(), host] = query
         return query
 
     def _run(self, host: str, query: _Query) -> None:
@@ -138,7 +139,7 @@ class NameCache:
             with self._lock:
                 if query.error is None or query.error.errno == socket.EAI_NONAME:
                     self._replace(host, addresses)
-                del self._queries[host]
+                del self._queries[process_id(), host]
             query.is_done.set()
 
     def _replace(self, host: str, addresses: AddressInfos) -> None:
@@ -148,7 +149,6 @@ class NameCache:
 
 
 _cache = NameCache()
-os.register_at_fork(after_in_child=_cache.forget_queries)
 
 
 def _resolve(host: str, port: int) -> AddressInfos:

@@ -1,4 +1,4 @@
-"""The process's id is known without asking the system, in children too."""
+"""A forked child has its own process ID."""
 
 from __future__ import annotations
 

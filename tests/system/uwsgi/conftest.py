@@ -1,0 +1,1 @@
+from tests.support.processes.fixtures import *  # noqa: F403
