@@ -461,10 +461,10 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
     ) -> Copied:
         """Upload the files below a local directory as objects.
 
-        Each object stores its file's modification time in the metadata key `mtime`. Files with the same size
-        and modification time as their object are not read. Symbolic links and special files cannot be
-        copied, and empty directories are ignored. The copy as a whole is not atomic. If it is interrupted,
-        call this method again to finish it.
+        Each object stores its file's modification time in the metadata key `mtime`. Files that are unchanged
+        since the last copy are not read. Symbolic links and special files cannot be copied, and empty
+        directories are ignored. The copy as a whole is not atomic. If it is interrupted, call this method
+        again to finish it.
 
         Args:
             source: The local directory.
@@ -479,7 +479,7 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
             replace: Replace existing entries that differ from the source, each one atomically.
             delete: Also delete target entries that are missing from the source, unless `rules` exclude them.
                 Implies `replace`.
-            checksum: Compare contents instead of modification times.
+            checksum: Also compare the contents of unchanged files, to repair damaged copies.
 
         Returns:
             The number of files and bytes that were copied. Unchanged files do not count.
@@ -511,9 +511,9 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
         """Download the objects in a folder of the bucket to a local directory.
 
         A file appears only when it is complete, and gets the modification time that `copy_in` stored. Files
-        with the same size and modification time as their object are not read. Nothing is written outside
-        `target`, even if an object name contains `..`. The copy as a whole is not atomic. If it is
-        interrupted, call this method again to finish it.
+        that are unchanged since the last copy are not read. Nothing is written outside `target`, even if an
+        object name contains `..`. The copy as a whole is not atomic. If it is interrupted, call this method
+        again to finish it.
 
         Args:
             source: The folder in the bucket, with or without a trailing slash. `""` is the entire bucket.
@@ -528,7 +528,7 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
             replace: Replace existing entries that differ from the source, each one atomically.
             delete: Also delete target entries that are missing from the source, unless `rules` exclude them.
                 Implies `replace`.
-            checksum: Compare contents instead of modification times.
+            checksum: Also compare the contents of unchanged files, to repair damaged copies.
 
         Returns:
             The number of files and bytes that were copied. Unchanged files do not count.

@@ -5,7 +5,8 @@ are different objects. `.`, `..`, `a//b` and names with newlines are valid, and 
 must reject them. Names sort bytewise, which for UTF-8 is code point order.
 
 An object's metadata record is the MessagePack array `[1, modified, {key: value}]`: the format version, the
-Unix time and the user's metadata. The storage engine treats it as opaque, checksummed bytes.
+Unix time and the user's metadata. A copy appends its origin (`copy_origin.py`). The storage engine treats the
+record as opaque, checksummed bytes.
 """
 
 from __future__ import annotations
@@ -153,6 +154,11 @@ class _Meta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     metadata: dict[str, str]
 
 
+class _CopiedMeta(_Meta, frozen=True, array_like=True, gc=False):
+    origin: bytes = b""
+
+
+_decode_copied = msgspec.msgpack.Decoder(_CopiedMeta).decode
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(_Meta).decode
 
@@ -171,6 +177,19 @@ def decode_meta(meta: bytes) -> tuple[float, dict[str, str]]:
     if record.version != META_VERSION:
         raise UnknownFormat("An object's metadata", record.version, META_VERSION)
     return record.modified, record.metadata
+
+
+def with_origin(meta: bytes, origin: bytes) -> bytes:
+    """Return a metadata record that also names the version from which the object was copied, if any."""
+    return _encode(_CopiedMeta(META_VERSION, *decode_meta(meta), origin)) if origin else meta
+
+
+def decode_origin(meta: bytes) -> bytes:
+    """Return the origin in a metadata record, which is empty unless a copy wrote the object."""
+    try:
+        return _decode_copied(meta).origin
+    except MALFORMED as error:
+        raise _decode_error(meta, error) from None
 
 
 def _decode_error(meta: bytes, error: Exception) -> Corrupt | UnknownFormat:

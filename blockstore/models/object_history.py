@@ -156,7 +156,7 @@ class MissingRestoreResult(msgspec.Struct, frozen=True, gc=False):
         snapshot: The name of the snapshot, or `""` for a restore from versions.
         added: The number of objects, or files and directories, that were restored.
         differing: The names that exist in another version, which was left unchanged. Files are compared by
-            size and modification time, and directories by mode, owner and extended attributes.
+            content and modification time, and directories by mode, owner and extended attributes.
         blocked: The names that could not be restored, because another client created them during the restore
             or because another type of file is in the way.
         unknown: As in `Restored`.

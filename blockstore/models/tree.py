@@ -70,7 +70,8 @@ INO, MODE, UID, GID, SIZE, LINKS, MTIME, CTIME, ATIME, WRITES, DATA, PARENT = ra
 """The indices of an inode's integers.
 
 Times are Unix nanoseconds, and WRITES counts content changes. For a directory, SIZE counts entries and WRITES
-identifies the mount that leases it (`dir_leases.py`). For a device file, PARENT is the device number.
+identifies the mount that leases it (`dir_leases.py`). For a device file, PARENT is the device number. For a
+regular file, it is 0 or the mark of its origin (`copy_origin.py`).
 """
 
 _NUMBERS = struct.Struct("<12q")

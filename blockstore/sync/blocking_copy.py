@@ -7,9 +7,7 @@ threads make the concurrent calls to the blocking bucket. The callbacks run in t
 from __future__ import annotations
 
 import contextvars
-import itertools
-from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -20,8 +18,6 @@ import trio
 
 from blockstore.models.bucket import ObjectInfo
 from blockstore.sync.callbacks import Copied, OnProgress, OnSkipped, ignore_copy_progress
-
-LISTED_PER_CALL = 1_000
 
 AsyncCopy = Callable[[OnProgress, OnSkipped], Awaitable[Copied]]
 
@@ -60,26 +56,6 @@ class ThreadedBucket(_Threaded):
     async def open(self, name: str) -> _ThreadedReader:
         """Open an object in a worker thread and return an async reader for it."""
         return _ThreadedReader(await trio.to_thread.run_sync(self._blocking.open, name))
-
-    def list(self, *, prefix: str) -> AsyncIterator[ObjectInfo]:
-        """Return an async iterator over the blocking bucket's objects below `prefix`."""
-        return _ThreadedListing(self._blocking.list(prefix=prefix))
-
-
-class _ThreadedListing:
-    def __init__(self, listing: Iterable[ObjectInfo]) -> None:
-        self._listing, self._fetched = iter(listing), deque[ObjectInfo]()
-
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> ObjectInfo:
-        if not self._fetched:
-            batch = itertools.islice(self._listing, LISTED_PER_CALL)
-            await trio.to_thread.run_sync(self._fetched.extend, batch)
-        if not self._fetched:
-            raise StopAsyncIteration
-        return self._fetched.popleft()
 
 
 class _CallerGoneError(Exception):

@@ -6,7 +6,8 @@ An error that concerns only one file or object skips it. Any other error stops t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
+from contextlib import asynccontextmanager
 from functools import cache, partial
 from itertools import chain
 from pathlib import Path, PurePosixPath
@@ -17,7 +18,9 @@ from blockstore.portability import is_system_path
 from blockstore.runtime.loop.async_compat import checkpoint, run_in_thread
 from blockstore.sync import local_source
 from blockstore.sync.bucket_prefix import BucketOpener, BucketPrefix
-from blockstore.sync.content_comparison import file_opener, find_different
+from blockstore.sync.change_clock import ChangeClock
+from blockstore.sync.content_comparison import file_opener, find_different, wait_for_version
+from blockstore.sync.copy_records import CopyRecords
 from blockstore.sync.extraneous import nothing_to_copy
 from blockstore.sync.file_comparison import MTIME, SyncAttributes, format_mtime
 from blockstore.sync.filter_rules import INCLUDE_ALL, PathFilter
@@ -27,6 +30,7 @@ from blockstore.sync.object_download import ObjectDownloader
 from blockstore.sync.object_transfer import (
     copy_object,
     is_missing_object,
+    put_copy,
     run_concurrently,
     run_in_safe_order,
 )
@@ -112,7 +116,8 @@ class UploadDirection:
         """Scan the local directory and return the selected files and the skipped entries."""
         check_source(self._directory)
         scan = partial(local_source.scan, self._directory, progress, self._selection)
-        return await run_in_thread(partial(scan, follow_named=bool(self._followed)))
+        files, left_out = await run_in_thread(partial(scan, follow_named=bool(self._followed)))
+        return await _annotate(f"{self._directory}/", files, is_target=False), left_out
 
     async def list_targets(
         self, opener: BucketOpener, names: Collection[str], everything: bool
@@ -129,7 +134,13 @@ class UploadDirection:
     ) -> list[SyncChange]:
         """Return the candidates whose local file and object differ in content."""
         objects = await self._target.target_contents(opener)
-        return await find_different(candidates, file_opener(self._open), objects, progress)
+        async with _open_records() as records:
+
+            def record(name: str, source: bytes, target: bytes) -> None:
+                records.add_equal(str(self._directory / name), source, target)
+
+            files = file_opener(self._open, records.clock)
+            return await find_different(candidates, files, objects, progress, record)
 
     async def copy(
         self,
@@ -139,16 +150,15 @@ class UploadDirection:
         leave_out: OnSkippedEntry,
     ) -> None:
         """Upload the changed files concurrently, reporting those that must be skipped."""
-        bucket = await opener.open_for_writing(self._target.bucket)
+        bucket, clock = await opener.open_for_writing(self._target.bucket), ChangeClock()
 
         async def put(change: SyncChange) -> None:
             """Upload one file with its modification time, or report it as skipped."""
             try:
                 with self._open(change.name, progress) as file:
-                    metadata = {MTIME: format_mtime(file.mtime_ns)}
-                    await bucket.put(
-                        self._target_prefix + change.name, cast("BinaryIO", file), metadata=metadata
-                    )
+                    metadata = {MTIME: format_mtime(file.status.st_mtime_ns)}
+                    name, origin = self._target_prefix + change.name, await wait_for_version(file, clock)
+                    await put_copy(bucket, name, cast("BinaryIO", file), metadata, origin)
             except InvalidRequest as error:  # The file is missing or unreadable, or its name is too long.
                 leave_out(describe_skipped(str(self._directory / change.name), error, change.name))
             else:
@@ -229,16 +239,26 @@ class DownloadDirection:
             protected = {str(Path(path).relative_to(self._directory)) for path in spared}
             # The scan skips stores that are in use.
             files, _ = await run_in_thread(partial(local_source.scan, self._directory))
-            return {name: attributes for name, attributes in files.items() if name not in protected}
-        return await run_in_thread(partial(local_source.find, self._directory, names))
+            files = {name: attributes for name, attributes in files.items() if name not in protected}
+        else:
+            files = await run_in_thread(partial(local_source.find, self._directory, names))
+        return await _annotate(f"{self._directory}/", files)
 
     async def find_different(
         self, opener: BucketOpener, candidates: Sequence[SyncChange], progress: ProgressReporter
     ) -> list[SyncChange]:
         """Return the candidates whose object and local file differ in content."""
         objects = await self._source.contents(opener)
-        files = file_opener(lambda name: local_source.open_source(self._directory / name, follow=False))
-        return await find_different(candidates, objects, files, progress)
+        async with _open_records() as records:
+
+            def record(name: str, source: bytes, target: bytes) -> None:
+                records.add_equal(self.target_name(name), target, source)
+
+            def open_file(name: str) -> local_source.SourceFile:
+                return local_source.open_source(self._directory / name, follow=False)
+
+            files = file_opener(open_file, records.clock)
+            return await find_different(candidates, objects, files, progress, record)
 
     async def copy(
         self,
@@ -249,8 +269,10 @@ class DownloadDirection:
     ) -> None:
         """Download the changed objects into the local directory."""
         source = await self._source.open(opener)
-        with TargetDirectory(self._directory) as tree:
-            await ObjectDownloader(source, self._source_prefix, tree, progress, leave_out).fetch(changes)
+        async with _open_records() as records:
+            with TargetDirectory(self._directory) as tree:
+                downloader = ObjectDownloader(source, self._source_prefix, tree, progress, leave_out, records)
+                await downloader.fetch(changes)
 
     async def delete(
         self,
@@ -280,6 +302,7 @@ class BucketToBucketDirection:
     ) -> None:
         self._source, self._target = source, target
         self._source_prefix, self._target_prefix = source.folder, target.folder
+        self._record_prefix = f"{target.bucket}:/{target.folder}"
         self._selection, self.reaches = selection, selection.reaches
         self.source = str(source)
 
@@ -297,7 +320,8 @@ class BucketToBucketDirection:
         self, opener: BucketOpener, names: Collection[str], everything: bool
     ) -> dict[str, SyncAttributes]:
         """Return the attributes of existing target objects, either all or those in `names`."""
-        return await self._target.list_existing(opener, names, everything)
+        objects = await self._target.list_existing(opener, names, everything)
+        return await _annotate(self._record_prefix, objects, is_local=False)
 
     async def find_different(
         self, opener: BucketOpener, candidates: Sequence[SyncChange], progress: ProgressReporter
@@ -305,7 +329,12 @@ class BucketToBucketDirection:
         """Return the candidates whose source and target objects differ in content."""
         sources = await self._source.contents(opener)
         targets = await self._target.target_contents(opener)
-        return await find_different(candidates, sources, targets, progress)
+        async with _open_records(is_local=False) as records:
+
+            def record(name: str, source: bytes, target: bytes) -> None:
+                records.add_equal(self._record_prefix + name, target, source)
+
+            return await find_different(candidates, sources, targets, progress, record)
 
     async def copy(
         self,
@@ -344,6 +373,25 @@ class BucketToBucketDirection:
     ) -> None:
         """Delete the named objects below the target prefix."""
         await self._target.delete(opener, names, progress)
+
+
+async def _annotate(
+    folder: str, files: Mapping[str, SyncAttributes], *, is_target: bool = True, is_local: bool = True
+) -> dict[str, SyncAttributes]:
+    """Add to the attributes what the user's cache has recorded about them."""
+    return await run_in_thread(partial(CopyRecords(is_local=is_local).annotate, folder, files, is_target))
+
+
+@asynccontextmanager
+async def _open_records(*, is_local: bool = True) -> AsyncGenerator[CopyRecords]:
+    """Yield the user's cache, and save its changes afterward."""
+    records = CopyRecords(is_local=is_local)
+    try:
+        yield records
+    except BaseException:
+        records.close()  # A cancelled task cannot start a thread.
+        raise
+    await run_in_thread(records.close)
 
 
 def _source_name(part: SyncDirection, name: str) -> str:

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Collection, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any, Protocol
 
 from blockstore.client.reads.probe import KeyRange, probe_ranges
+from blockstore.codec.messages import Entry
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import Corrupt, FirstCopyIncomplete, InvalidRequest, NotFound, data_of
-from blockstore.models.bucket import ObjectInfo, key_of
+from blockstore.models.bucket import decode_origin, info_of, key_of, name_of, prefix_key
+from blockstore.models.copy_origin import object_version
 from blockstore.objects.checksums import checksum_in_etag
-from blockstore.objects.reading import ReadMethods
+from blockstore.objects.reading import KeyPageCursor, ReadMethods
 from blockstore.sync.content_comparison import ComparedContent, OpenContent, object_opener
 from blockstore.sync.file_comparison import SyncAttributes, parse_mtime
 from blockstore.sync.filter_rules import PathFilter
@@ -21,6 +23,7 @@ from blockstore.sync.object_transfer import (
     delete_names,
     is_missing_object,
     run_concurrently,
+    run_with_async_bucket,
 )
 from blockstore.sync.reporting import ProgressReporter, SkippedEntry
 
@@ -47,7 +50,7 @@ def target_opener(bucket: ReadMethods, bucket_name: str, prefix: str) -> OpenCon
             position += len(data)
             return data
 
-        yield ComparedContent(read, (bucket_name, prefix + name, info.etag))
+        yield ComparedContent(read, object_version(info), bucket_name)
 
     return open_content
 
@@ -58,7 +61,7 @@ async def _probe(bucket: Any, ranges: list[KeyRange]) -> list[bytes | None]:
     async def probe(async_bucket: Any) -> list[bytes | None]:
         return await probe_ranges(async_bucket._session, ranges, OPERATION_SECONDS)
 
-    return await (probe(bucket) if isinstance(bucket, ReadMethods) else bucket._run(probe))
+    return await run_with_async_bucket(bucket, probe)
 
 
 class BucketOpener(Protocol):
@@ -111,26 +114,24 @@ class BucketPrefix:
         objects: dict[str, SyncAttributes] = {}
         seen: set[str] = set()
 
-        def add(info: ObjectInfo) -> None:
-            name = info.name[len(folder) :]
+        def add(entry: Entry) -> None:
+            name = name_of(entry.key)[len(folder) :]
             seen.add(selection.named(name))
             if name not in objects and selection.reaches(name):
-                objects[name] = _attributes_of(info)
-                progress.advance(1, info.size)
+                objects[name] = _attributes_of(entry)
+                progress.advance(1, entry.size)
 
         async def look_up(name: str) -> None:
-            if (info := await _stat_if_exists(source, folder + name)) is not None:
-                add(info)
+            if (entry := await _fetch_if_exists(source, folder + name)) is not None:
+                add(entry)
             if selection.is_deep:
-                async for info in source.list(prefix=f"{folder}{name}/"):
-                    add(info)
+                await _list_entries(source, f"{folder}{name}/", add)
 
         names = selection.names
         if names is not None and len(names) <= STATS_MAX:
             await run_concurrently(names, look_up)
         else:
-            async for info in source.list(prefix=folder):
-                add(info)
+            await _list_entries(source, folder, add)
             if not seen:
                 raise NotFound(f"object under {str(self)!r}")
         missing = sorted((names or set()) - seen)
@@ -141,17 +142,19 @@ class BucketPrefix:
     ) -> dict[str, SyncAttributes]:
         """Return at least those of the named objects that exist. With `everything`, return all objects."""
         folder, bucket = self.folder, await self.open(opener)
-        if everything or len(names) > STATS_MAX:
-            return {
-                info.name[len(folder) :]: _attributes_of(info) async for info in bucket.list(prefix=folder)
-            }
         objects: dict[str, SyncAttributes] = {}
 
-        async def look_up(name: str) -> None:
-            if (info := await _stat_if_exists(bucket, folder + name)) is not None:
-                objects[name] = _attributes_of(info)
+        def add(entry: Entry) -> None:
+            objects[name_of(entry.key)[len(folder) :]] = _attributes_of(entry)
 
-        await run_concurrently(names, look_up)
+        async def look_up(name: str) -> None:
+            if (entry := await _fetch_if_exists(bucket, folder + name)) is not None:
+                add(entry)
+
+        if everything or len(names) > STATS_MAX:
+            await _list_entries(bucket, folder, add)
+        else:
+            await run_concurrently(names, look_up)
         return objects
 
     async def delete(self, opener: BucketOpener, names: Sequence[str], progress: ProgressReporter) -> None:
@@ -165,10 +168,28 @@ def as_folder(prefix: str) -> str:
     return prefix if not prefix or prefix.endswith("/") else prefix + "/"
 
 
-async def _stat_if_exists(bucket: ReadMethods, name: str) -> ObjectInfo | None:
-    """Return the object's info, or None if it does not exist or its name is invalid."""
+async def _list_entries(bucket: ReadMethods, prefix: str, add: Callable[[Entry], None]) -> None:
+    """Pass the index entries below `prefix` to `add`. Unlike an `ObjectInfo`, an entry shows the origin."""
+    cursor: KeyPageCursor | None = None
+
+    async def fetch_page(reader: ReadMethods) -> Sequence[Entry]:
+        nonlocal cursor
+        cursor = cursor or KeyPageCursor(prefix_key(prefix), b"", reader._at)
+        return await cursor.fetch(reader._versions, OPERATION_SECONDS)
+
+    while page := await run_with_async_bucket(bucket, fetch_page):
+        for entry in page:
+            add(entry)
+
+
+async def _fetch_if_exists(bucket: ReadMethods, name: str) -> Entry | None:
+    """Return the object's index entry, or None if it does not exist or its name is invalid."""
+
+    async def fetch(reader: ReadMethods) -> Entry:
+        return await reader._versions.fetch_entry(key_of(name), reader._at, OPERATION_SECONDS)
+
     try:
-        return await bucket.stat(name)
+        return await run_with_async_bucket(bucket, fetch)
     except FirstCopyIncomplete:
         raise
     except InvalidRequest:
@@ -179,6 +200,10 @@ async def _stat_if_exists(bucket: ReadMethods, name: str) -> ObjectInfo | None:
         return None
 
 
-def _attributes_of(info: ObjectInfo) -> SyncAttributes:
-    """Return the size, modification time and checksum by which an object is compared."""
-    return SyncAttributes(info.size, parse_mtime(info.metadata), checksum_in_etag(info.etag))
+def _attributes_of(entry: Entry) -> SyncAttributes:
+    """Return the attributes by which an object is compared."""
+    info = info_of(entry.key, entry.sequence, entry.meta, entry.size, entry.crc)
+    return SyncAttributes(
+        info.size, parse_mtime(info.metadata), checksum_in_etag(info.etag), object_version(info),
+        int(info.modified * 1e9), decode_origin(entry.meta),
+    )  # fmt: skip

@@ -37,7 +37,7 @@ class BucketPlanner(SyncPlanner[SyncAttributes]):
         sources: The source entries that the filter selects.
         left_out: The source entries that cannot be copied. Their earlier copies are kept.
         is_in_scope: Returns True for a name that the filter would select if the source had it.
-        by_checksum: Compare contents instead of modification times.
+        by_checksum: Compare the contents of all files.
     """
 
     def __init__(
@@ -85,7 +85,7 @@ class BucketPlanner(SyncPlanner[SyncAttributes]):
 
     def describe(self, kind: Literal["added", "changed"], path: str, source: SyncAttributes) -> SyncChange:
         """Build the `SyncChange` for an added or changed entry."""
-        return SyncChange(kind, path, source.size, source.mtime_ns)
+        return SyncChange(kind, path, source.size, source.mtime_ns, source.version, source.checksum)
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,7 +149,7 @@ def _respell_targets(
     for name, spelling in spellings.items():
         attributes = targets.pop(name, None)
         if attributes is not None and (spelling in sources or direction.reaches(name)):
-            # Without a time, the content is compared.
+            # Without a version, the content is compared.
             targets[spelling] = (
                 SyncAttributes(attributes.size) if differ_in_case(name, spelling) else attributes
             )

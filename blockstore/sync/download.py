@@ -24,8 +24,10 @@ from typing import Protocol
 from blockstore.client.stable_file import READ_ATTEMPTS_MAX
 from blockstore.devices.sparse_file import copy_from_tree
 from blockstore.errors import BlockStoreError, Corrupt, FileChanged, NotFound
+from blockstore.models.copy_origin import local_version
 from blockstore.portability import get_xattr, set_xattr
 from blockstore.sync.callbacks import Copied, OnProgress, OnSkipped, raise_on_skipped
+from blockstore.sync.copy_records import CopyRecords
 from blockstore.sync.entry_filter import EntryFilter
 from blockstore.sync.file_permissions import (
     check_replaceable,
@@ -37,8 +39,9 @@ from blockstore.sync.filter_rules import INCLUDE_ALL, PathFilter
 from blockstore.sync.output_file import stage_output
 from blockstore.sync.overlaps import into_itself_error, is_same_file
 from blockstore.sync.protected import check_target, why_protected
-from blockstore.sync.small_files import SMALL_BYTES_MAX, SmallFileBatch, SmallFileEntry
-from blockstore.trees.metadata import list_if_present
+from blockstore.sync.small_files import SMALL_BYTES_MAX, SmallFileBatch
+from blockstore.sync.tree_comparison import TreeComparison, is_same_version, version_of
+from blockstore.trees.metadata import TreeEntry, list_if_present
 
 UNFINISHED_NAME = ".blockstore-unfinished"
 TEMP_NAME = ".blockstore-draft"
@@ -50,24 +53,12 @@ FATAL_DOWNLOAD_ERRNOS = frozenset(
 """Errors that would also affect every following file, and therefore stop the copy."""
 
 
-class DownloadEntry(Protocol):
-    name: str
-    path: str
-
-    @property
-    def xattrs(self) -> Mapping[str, bytes]: ...
-
-    def is_dir(self) -> bool: ...
-
-    def stat(self) -> os.stat_result: ...
-
-
 class DownloadSource(Protocol):
     """The methods of a blocking `FileTree` that a download uses."""
 
     def stat(self, path: str, *, follow_symlinks: bool = True) -> os.stat_result: ...
 
-    def scandir(self, path: str) -> Sequence[DownloadEntry]: ...
+    def scandir(self, path: str) -> Sequence[TreeEntry]: ...
 
     def read(self, path: str, start: int = 0, length: int = -1) -> bytes: ...
 
@@ -75,9 +66,7 @@ class DownloadSource(Protocol):
 
     def _identify(self) -> str: ...
 
-    def _read_files(
-        self, folder: str, names: Sequence[str]
-    ) -> Sequence[tuple[DownloadEntry, bytes] | None]: ...
+    def _read_files(self, folder: str, names: Sequence[str]) -> Sequence[tuple[TreeEntry, bytes] | None]: ...
 
     def getxattrs(self, path: str, *, follow_symlinks: bool = True) -> Mapping[str, bytes]: ...
 
@@ -111,9 +100,10 @@ def copy_out(
         download = _TreeDownload(
             tree, target, target_existed, on_progress, on_left_out, entry_filter, replace, outdated
         )
-        download.fill(
-            source, download.fetch_entries(source), target, status, tree.getxattrs(source), is_top=True
-        )
+        with download.records:
+            download.fill(
+                source, download.fetch_entries(source), target, status, tree.getxattrs(source), is_top=True
+            )
         entry_filter.report_missing(on_left_out)
     return Copied(download.n_names, download.n_bytes)
 
@@ -138,6 +128,8 @@ class _TreeDownload:
         )
         self._on_progress, self._on_skipped = on_progress, on_left_out
         self._outdated = set(outdated)
+        self.records = CopyRecords()
+        self._comparison = TreeComparison(tree, self.records, is_upload=False)
         self._target, self._was_target_empty = target, not target_existed or _is_empty(target)
         self._temp_name = "" if replaces else TEMP_NAME
         self._hard_link_paths: dict[int, str] = {}  # The first copied path of each hard-linked inode.
@@ -149,14 +141,14 @@ class _TreeDownload:
         self.n_bytes += n_bytes
         self._on_progress(n_names, n_bytes)
 
-    def fetch_entries(self, path: str) -> Sequence[DownloadEntry]:
+    def fetch_entries(self, path: str) -> Sequence[TreeEntry]:
         """Return the selected entries of a tree directory."""
         return self._filter.of(self._tree.scandir(path), lambda child: child.is_dir())
 
     def fill(
         self,
         path: str,
-        entries: Sequence[DownloadEntry],
+        entries: Sequence[TreeEntry],
         into: str,
         status: os.stat_result,
         xattrs: Mapping[str, bytes],
@@ -167,7 +159,7 @@ class _TreeDownload:
         entries = self._skip_conflicts(entries, into)
         unverified = {entry.stat().st_ino for entry in entries}  # A batch shows which files it has read.
 
-        def write_small(name: str, result: tuple[SmallFileEntry, bytes] | None) -> None:
+        def write_small(name: str, result: tuple[TreeEntry, bytes] | None) -> None:
             if result is not None:
                 unverified.discard(result[0].stat().st_ino)
             self._write_small(path, into, name, result)
@@ -195,6 +187,7 @@ class _TreeDownload:
                 else:
                     self._copy(entry, child_target, small)
         small.finish()
+        self.records.save(into)
         if unverified and not self._is_at(path, status):  # The copy may be partial, or mix two directories.
             error = OSError(
                 errno.ESTALE, "it was renamed or removed meanwhile and must be copied again", path
@@ -210,7 +203,7 @@ class _TreeDownload:
         if not (self._replaces and self._filter.is_only_ancestor(path)):
             set_local_attributes(path, status, xattrs, self._on_skipped, into)
 
-    def _skip_conflicts(self, entries: Sequence[DownloadEntry], into: str) -> Sequence[DownloadEntry]:
+    def _skip_conflicts(self, entries: Sequence[TreeEntry], into: str) -> Sequence[TreeEntry]:
         """Report the entries whose local name belongs to another entry, and return the rest."""
         from blockstore.sync import local_names  # A lazy import keeps startup fast.
 
@@ -249,43 +242,66 @@ class _TreeDownload:
                 raise
             self._on_skipped(path, error)
 
-    def _copy(self, entry: DownloadEntry, target: str, small: SmallFileBatch) -> None:
+    def _copy(self, entry: TreeEntry, target: str, small: SmallFileBatch) -> None:
         """Download or hard-link one entry unless it is up to date; small files join a batch."""
         path, status, n_bytes = entry.path, entry.stat(), 0
         first = self._hard_link_paths.get(status.st_ino, target)
         if (
             self._target_existed
-            and _is_copied(target, first, status)
+            and _may_be_copied(target, first, status)
             and not self._is_retargeted(entry, target)
             and self._outdated.isdisjoint((target, os.path.dirname(target)))
+            and (first != target or self._comparison.has_same_content(entry, target, os.lstat(target)))
         ):
             if self._replaces and not _has_attributes(target, status, entry.xattrs):
-                download_attributes(self._tree, path, target, status, self._on_skipped)
+                with self._keep_record(first):
+                    download_attributes(self._tree, path, target, status, self._on_skipped)
         elif first != target:
-            with create_atomically(target, self._temp_name, replace=self._replaces) as temp_path:
+            with (
+                self._keep_record(first),
+                create_atomically(target, self._temp_name, replace=self._replaces) as temp_path,
+            ):
                 os.link(first, temp_path, follow_symlinks=False)
         elif stat.S_ISREG(status.st_mode) and status.st_size <= SMALL_BYTES_MAX and status.st_nlink == 1:
             small.add(entry.name, status.st_size)
             return
         else:
-            n_bytes = self._copy_separately(path, target, status)
+            n_bytes = self._copy_separately(path, target, status, version_of(entry))
         if status.st_nlink > 1:
             self._hard_link_paths[status.st_ino] = first
         self._advance(1, n_bytes)
 
-    def _is_retargeted(self, entry: DownloadEntry, target: str) -> bool:
+    def _is_retargeted(self, entry: TreeEntry, target: str) -> bool:
         """Return True if the entry is a symlink whose local copy points somewhere else."""
         return stat.S_ISLNK(entry.stat().st_mode) and os.readlink(target) != self._tree.readlink(entry.path)
 
-    def _copy_separately(self, path: str, target: str, status: os.stat_result) -> int:
-        """Download one file outside any batch and return the number of bytes copied."""
-        return copy_file_out(
-            self._tree, path, target, status, on_left_out=self._on_skipped, temp_name=self._temp_name,
-            replace=self._replaces,
-        )  # fmt: skip
+    @contextmanager
+    def _keep_record(self, target: str) -> Generator[None]:
+        """Carry a local file's record across a block that changes its ctime, but not its content."""
+        before = os.lstat(target)
+        sources = self.records.find(target, local_version(before))
+        yield
+        if sources:
+            self._record(target, before.st_ino, *sources)
+
+    def _record(self, target: str, ino: int, *sources: bytes) -> None:
+        """Record the sources of the local file `ino`, unless another process has replaced or deleted it."""
+        with suppress(FileNotFoundError):
+            if (status := os.lstat(target)).st_ino == ino:
+                self.records.add_written(target, status, *sources)
+
+    def _copy_separately(self, path: str, target: str, status: os.stat_result, version: bytes = b"") -> int:
+        """Download one file outside any batch and return its size. `version` belongs to `status`."""
+        with create_atomically(target, self._temp_name, replace=self._replaces) as temp_path:
+            copied = _create_entry(self._tree, path, temp_path, status, lambda _: None, self._on_skipped)
+            ino = os.lstat(temp_path).st_ino
+        if not stat.S_ISREG(copied.st_mode):
+            return 0
+        self._record(target, ino, version if is_same_version(copied, status) else b"")
+        return copied.st_size
 
     def _write_small(
-        self, folder: str, target_directory: str, name: str, result: tuple[SmallFileEntry, bytes] | None
+        self, folder: str, target_directory: str, name: str, result: tuple[TreeEntry, bytes] | None
     ) -> None:
         """Write a small file from a batch read, or download it separately if `result` is None."""
         path, target = f"{folder.rstrip('/')}/{name}", os.path.join(target_directory, name)
@@ -297,12 +313,13 @@ class _TreeDownload:
             entry, data = result
             if not self._replaces and os.path.lexists(target):
                 raise exists_error(target)
-            write_file(
+            ino = write_file(
                 target,
                 data,
                 self._temp_name,
                 partial(set_local_attributes, path, entry.stat(), entry.xattrs, self._on_skipped),
             )
+            self._record(target, ino, version_of(entry))
             self._advance(1, len(data))
 
 
@@ -361,8 +378,8 @@ def _make_folder(path: str, target_existed: bool, replace: bool) -> None:
             raise
 
 
-def _is_copied(target: str, first: str, expected: os.stat_result) -> bool:
-    """Return True if `target` is already an up-to-date copy.
+def _may_be_copied(target: str, first: str, expected: os.stat_result) -> bool:
+    """Return True if `target` has the type, size, modification time and hard links of a copy.
 
     A file under its final name is always complete.
     """
@@ -370,10 +387,12 @@ def _is_copied(target: str, first: str, expected: os.stat_result) -> bool:
         existing = os.lstat(target)
     except FileNotFoundError:
         return False
-    return is_equal(expected, existing) and (first == target or os.path.samestat(existing, os.lstat(first)))
+    return may_be_equal(expected, existing) and (
+        first == target or os.path.samestat(existing, os.lstat(first))
+    )
 
 
-def is_equal(expected: os.stat_result, existing: os.stat_result) -> bool:
+def may_be_equal(expected: os.stat_result, existing: os.stat_result) -> bool:
     """Return True if a local file matches a tree file in type, size and modification time."""
     return (
         stat.S_IFMT(existing.st_mode) == stat.S_IFMT(expected.st_mode)
@@ -484,16 +503,29 @@ def copy_file_out(
         FileChanged: The file changed during every attempt to read it.
     """
     with create_atomically(target, temp_name, replace=replace) as temp_path:
-        if stat.S_ISLNK(status.st_mode):
-            os.symlink(tree.readlink(path), temp_path)
-        elif stat.S_ISREG(status.st_mode):
-            status = _download_content(tree, path, temp_path, status, advance)
-        elif stat.S_ISFIFO(status.st_mode):
-            os.mkfifo(temp_path, stat.S_IMODE(status.st_mode))
-        else:
-            os.mknod(temp_path, status.st_mode, status.st_rdev)
-        download_attributes(tree, path, temp_path, status, on_left_out)
+        status = _create_entry(tree, path, temp_path, status, advance, on_left_out)
     return status.st_size if stat.S_ISREG(status.st_mode) else 0
+
+
+def _create_entry(
+    tree: DownloadSource,
+    path: str,
+    temp_path: str,
+    status: os.stat_result,
+    advance: Callable[[int], object],
+    on_left_out: OnSkipped,
+) -> os.stat_result:
+    """Create the local copy of a tree entry, and return the status of the version that was copied."""
+    if stat.S_ISLNK(status.st_mode):
+        os.symlink(tree.readlink(path), temp_path)
+    elif stat.S_ISREG(status.st_mode):
+        status = _download_content(tree, path, temp_path, status, advance)
+    elif stat.S_ISFIFO(status.st_mode):
+        os.mkfifo(temp_path, stat.S_IMODE(status.st_mode))
+    else:
+        os.mknod(temp_path, status.st_mode, status.st_rdev)
+    download_attributes(tree, path, temp_path, status, on_left_out)
+    return status
 
 
 def overwrite_named_file(
@@ -514,10 +546,10 @@ def overwrite_named_file(
     return status.st_size
 
 
-def write_file(path: str, data: bytes, temp_name: str, finish: Callable[[int], object]) -> None:
+def write_file(path: str, data: bytes, temp_name: str, finish: Callable[[int], object]) -> int:
     """Write `data` to `path` atomically with few system calls, replacing any existing file.
 
-    `finish` receives the file descriptor before the file is renamed into place.
+    `finish` receives the file descriptor before the file is renamed into place. Return its inode number.
     """
     temp_path = os.path.join(os.path.dirname(path), temp_name or new_temp_name())
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
@@ -534,6 +566,7 @@ def write_file(path: str, data: bytes, temp_name: str, finish: Callable[[int], o
                 while rest:
                     rest = rest[os.write(descriptor, rest) :]
                 finish(descriptor)
+                ino = os.fstat(descriptor).st_ino
             finally:
                 os.close(descriptor)
             os.rename(temp_path, path)
@@ -541,6 +574,7 @@ def write_file(path: str, data: bytes, temp_name: str, finish: Callable[[int], o
             with suppress(FileNotFoundError):
                 os.unlink(temp_path)
             raise
+    return ino
 
 
 def _download_content(
@@ -551,11 +585,7 @@ def _download_content(
         with open(temp_path, "wb", 0, opener=open_private) as file:
             copy_from_tree(partial(tree.read, path), status.st_size, file, advance)
         current = tree.stat(path)
-        if (current.st_ino, current.st_size, current.st_ctime_ns) == (
-            status.st_ino,
-            status.st_size,
-            status.st_ctime_ns,
-        ):
+        if is_same_version(current, status):
             return status
         advance(-status.st_size)
         status = current

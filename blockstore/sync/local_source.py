@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from blockstore.errors import InvalidRequest
 from blockstore.formatting import escape_name
-from blockstore.sync.file_comparison import SyncAttributes
+from blockstore.sync.file_comparison import SyncAttributes, local_attributes
 from blockstore.sync.filter_rules import INCLUDE_ALL, PathFilter
 from blockstore.sync.protected import STORE_IN_USE, why_enclosed, why_protected
 from blockstore.sync.reporting import ProgressReporter, SkippedEntry
@@ -52,7 +52,7 @@ def scan(
         elif stat.S_ISDIR(status.st_mode):
             return True
         elif stat.S_ISREG(status.st_mode):
-            files[name] = SyncAttributes(status.st_size, status.st_mtime_ns)
+            files[name] = local_attributes(status)
             if progress is not None:
                 progress.advance(1, status.st_size)
         elif not stat.S_ISLNK(status.st_mode):
@@ -109,7 +109,7 @@ def find(directory: Path, names: Iterable[str]) -> dict[str, SyncAttributes]:
     for name in names:
         status = _try_lstat(directory / name) if is_folder(name.rpartition("/")[0]) else None
         if status is not None and stat.S_ISREG(status.st_mode):
-            files[name] = SyncAttributes(status.st_size, status.st_mtime_ns)
+            files[name] = local_attributes(status)
     return files
 
 
@@ -156,7 +156,7 @@ class SourceFile(io.RawIOBase):
         self._file, self._path, self._progress = file, path, progress
         self.name, self.raw = str(path), file
         self._position = 0  # Tracked separately, because hole detection moves the file offset.
-        self.mtime_ns = os.fstat(file.fileno()).st_mtime_ns
+        self.status = os.fstat(file.fileno())
 
     def read(self, n_bytes: int = -1, /) -> bytes:
         """Read up to `n_bytes` and report progress, raising `InvalidRequest` on I/O errors."""

@@ -170,6 +170,10 @@ class PartFile:
             raise target_error(self.path, error) from error
         self._part = ""
 
+    def read_status(self) -> os.stat_result:
+        """Return the status of this file, even if another process has replaced it under its name."""
+        return os.fstat(self._fd)
+
     def __enter__(self) -> Self:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
         try:

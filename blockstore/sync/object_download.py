@@ -9,10 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from blockstore.codec.checksum import crc32c
 from blockstore.errors import Corrupt, InvalidRequest, NotFound, PreconditionFailed
 from blockstore.ids import MiB
+from blockstore.models.copy_origin import object_version
 from blockstore.objects.reading import ReadMethods
-from blockstore.sync.local_target import TargetDirectory
+from blockstore.sync.copy_records import CopyRecords
+from blockstore.sync.local_target import PartFile, TargetDirectory
 from blockstore.sync.object_transfer import PIECE_BYTES, is_missing_object, run_concurrently
 from blockstore.sync.reporting import OnSkippedEntry, ProgressReporter, describe_skipped
 from blockstore.sync.synchronizer import SyncChange
@@ -31,9 +34,10 @@ class ObjectDownloader:
         tree: TargetDirectory,
         progress: ProgressReporter,
         leave_out: OnSkippedEntry,
+        records: CopyRecords,
     ) -> None:
         self._source, self._source_prefix, self._tree = source, prefix, tree
-        self._progress, self._on_skipped = progress, leave_out
+        self._progress, self._on_skipped, self._records = progress, leave_out, records
 
     async def fetch(self, changes: Iterable[SyncChange]) -> None:
         """Download the changed objects to local files in concurrent batches."""
@@ -60,11 +64,17 @@ class ObjectDownloader:
         try:
             with self._tree.create(tuple(change.name.split("/"))) as file:
                 file.write(content)
-                file.finish(change.mtime_ns)
+                # The object may have been replaced since it was listed.
+                is_listed = (len(content), f"{crc32c(content):08x}") == (change.size, change.checksum)
+                self._finish(file, change, change.version if is_listed else b"")
         except InvalidRequest as error:
             self._on_skipped(describe_skipped(self._source_prefix + change.name, error))
         else:
             self._progress.advance(1, len(content))
+
+    def _finish(self, file: PartFile, change: SyncChange, version: bytes) -> None:
+        file.finish(change.mtime_ns)
+        self._records.add_written(str(file.path), file.read_status(), version)
 
     async def _fetch_pieces(self, change: SyncChange) -> None:
         """Stream one object to a file. All pieces come from the version that existed when it was opened."""
@@ -75,7 +85,7 @@ class ObjectDownloader:
                     while piece := await reader.read(PIECE_BYTES):
                         file.write(piece)
                         self._progress.advance(0, len(piece))
-                file.finish(change.mtime_ns)
+                self._finish(file, change, object_version(reader.info))
         except (InvalidRequest, PreconditionFailed, Corrupt, NotFound) as error:
             if isinstance(error, NotFound) and not is_missing_object(error):
                 raise

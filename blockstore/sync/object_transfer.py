@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
-from typing import BinaryIO, Protocol, TypeVar, cast
+from typing import Any, BinaryIO, Protocol, TypeVar, cast
 
 from blockstore.api.volumes.volume import VolumeBase
-from blockstore.client.value_source import Data
+from blockstore.client.value_source import BytesSource, FileSource
+from blockstore.codec.messages import ANY
+from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, NotFound
 from blockstore.ids import MiB
-from blockstore.models.bucket import ObjectInfo
+from blockstore.models.bucket import encode_meta, key_of, with_origin
+from blockstore.models.copy_origin import object_version
 from blockstore.objects.object_reader import ObjectReader
 from blockstore.objects.reading import ReadMethods
 from blockstore.runtime.loop.async_compat import is_under_asyncio, run_in_loop
@@ -17,6 +20,7 @@ from blockstore.runtime.loop.lazy_trio import trio
 from blockstore.sync.reporting import ProgressReporter
 
 Item = TypeVar("Item")
+Result = TypeVar("Result")
 
 IN_FLIGHT = 16
 """On two cores, more concurrent small puts than this add latency but little throughput."""
@@ -33,11 +37,29 @@ class WritableBucket(Protocol):
     @property
     def name(self) -> str: ...
 
-    async def put(self, name: str, data: Data, *, metadata: dict[str, str] | None = None) -> ObjectInfo: ...
-
     async def copy(self, name: str, to: str) -> None: ...
 
     async def delete_many(self, names: Iterable[str]) -> int: ...
+
+
+async def run_with_async_bucket(bucket: Any, work: Callable[[Any], Awaitable[Result]]) -> Result:
+    """Run `work` with an async bucket or snapshot, or with the async bucket behind a `ThreadedBucket`."""
+    return await (work(bucket) if isinstance(bucket, ReadMethods) else bucket._run(work))
+
+
+async def put_copy(
+    bucket: WritableBucket, name: str, data: bytes | BinaryIO, metadata: dict[str, str], origin: bytes
+) -> None:
+    """Store an object together with the version from which it is copied."""
+
+    async def put(target: Any) -> None:
+        key, meta = key_of(name), with_origin(encode_meta(metadata, target._wall()), origin)
+        source = (
+            BytesSource(memoryview(data)) if isinstance(data, bytes) else FileSource(data, target._offload)
+        )
+        await target._session.put(key, meta, source, ANY, OPERATION_SECONDS)
+
+    await run_with_async_bucket(bucket, put)
 
 
 async def run_concurrently(
@@ -89,13 +111,13 @@ async def copy_object(
         progress.advance(1, size)
         return
     async with await source.open(name) as reader:
-        metadata = reader.info.metadata
+        metadata, origin = reader.info.metadata, object_version(reader.info)
         if reader.info.size <= PIECE_BYTES:
             content = await reader.read()
-            await bucket.put(to, content, metadata=metadata)
+            await put_copy(bucket, to, content, metadata, origin)
             progress.advance(0, len(content))
         else:
-            await bucket.put(to, cast("BinaryIO", _BlockingReader(reader, progress)), metadata=metadata)
+            await put_copy(bucket, to, cast("BinaryIO", _BlockingReader(reader, progress)), metadata, origin)
     progress.advance(1, 0)
 
 

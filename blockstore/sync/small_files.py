@@ -2,31 +2,20 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from blockstore.errors import Corrupt
 from blockstore.ids import MiB
+from blockstore.trees.metadata import TreeEntry
 
 SMALL_BYTES_MAX = MiB
 BATCH_FILES_MAX = 200
 BATCH_BYTES_MAX = 8 * MiB
 
 
-class SmallFileEntry(Protocol):
-    name: str
-
-    @property
-    def xattrs(self) -> Mapping[str, bytes]: ...
-
-    def stat(self) -> os.stat_result: ...
-
-
 class SmallFileSource(Protocol):
-    def _read_files(
-        self, folder: str, names: Sequence[str]
-    ) -> Sequence[tuple[SmallFileEntry, bytes] | None]: ...
+    def _read_files(self, folder: str, names: Sequence[str]) -> Sequence[tuple[TreeEntry, bytes] | None]: ...
 
 
 class SmallFileBatch:
@@ -40,7 +29,7 @@ class SmallFileBatch:
         self,
         tree: SmallFileSource,
         folder: str,
-        write: Callable[[str, tuple[SmallFileEntry, bytes] | None], None],
+        write: Callable[[str, tuple[TreeEntry, bytes] | None], None],
     ) -> None:
         self._tree, self._folder, self._write = tree, folder, write
         self._names: list[str] = []
@@ -58,7 +47,7 @@ class SmallFileBatch:
         names, self._names, self._n_bytes = self._names, [], 0
         if not names:
             return
-        results: Sequence[tuple[SmallFileEntry, bytes] | None]
+        results: Sequence[tuple[TreeEntry, bytes] | None]
         try:
             results = self._tree._read_files(self._folder, names)
         except (Corrupt, PermissionError):  # The separate copies identify and report the file.

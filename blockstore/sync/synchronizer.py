@@ -48,6 +48,8 @@ class SyncChange(NamedTuple):
     name: str
     size: int
     mtime_ns: int | None = None
+    version: bytes = b""
+    checksum: str = ""
 
 
 class SyncPlanner(ABC, Generic[Entry]):

@@ -11,13 +11,14 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Literal, Protocol
 
-from blockstore.errors import NotFound
+from blockstore.errors import BlockStoreError, NotFound
 from blockstore.models.tree import AnyPath, path_text
 from blockstore.sync.callbacks import Copied, OnProgress, OnSkipped, raise_on_skipped
+from blockstore.sync.copy_records import CopyRecords
 from blockstore.sync.download import DownloadSource as TreeToRead
-from blockstore.sync.download import copy_out, download_attributes, is_equal
+from blockstore.sync.download import copy_out, download_attributes, may_be_equal
 from blockstore.sync.entry_filter import build_selection
-from blockstore.sync.extraneous import Extraneous
+from blockstore.sync.extraneous import Extraneous, with_parents
 from blockstore.sync.filter_rules import INCLUDE_ALL, PathFilter
 from blockstore.sync.local_names import apply_spellings, differ_in_case, find_spellings, fold_name
 from blockstore.sync.overlaps import PlannedCopy, check_downloads, check_uploads
@@ -33,9 +34,11 @@ from blockstore.sync.protected import (
 )
 from blockstore.sync.removed_acls import RemovedAcls
 from blockstore.sync.synchronizer import ComparisonResult, SyncChange, SyncPlanner, sync_steps
+from blockstore.sync.tree_comparison import TreeComparison
 from blockstore.sync.upload import UploadTarget as TreeToFill
-from blockstore.sync.upload import copy_in, is_up_to_date, upload_attributes
+from blockstore.sync.upload import copy_in, may_be_up_to_date, upload_attributes
 from blockstore.sync.walker import list_directory
+from blockstore.trees.metadata import TreeEntry
 
 ListDirectory = Callable[[str], Mapping[str, os.stat_result]]
 """Returns the status of each entry of a directory, whose path is relative to the top directory."""
@@ -128,9 +131,9 @@ def list_deleted_last(mirror: TreeMirror | None) -> list[str]:
 class TreePlanner(SyncPlanner[os.stat_result]):
     """Plans a copy between a local directory and a directory of a file tree, in either direction.
 
-    `is_equal` receives the status of a source file and of a target file. It returns True to skip the file.
-    `local_target` is the target directory of a download. `is_retargeted` receives the relative path of two
-    symbolic links that are otherwise equal, and returns True if their texts differ.
+    `may_be_equal` receives the status of a source file and of a target file. If it returns True,
+    `has_same_content` receives their relative path, and returns True to skip the file. `local_target` is the
+    target directory of a download.
     """
 
     def __init__(
@@ -139,14 +142,14 @@ class TreePlanner(SyncPlanner[os.stat_result]):
         list_source: ListDirectory,
         list_target: ListDirectory,
         selection: PathFilter,
-        is_equal: Callable[[os.stat_result, os.stat_result], bool],
+        may_be_equal: Callable[[os.stat_result, os.stat_result], bool],
         local_target: str | None = None,
-        is_retargeted: Callable[[str], bool] = lambda path: False,
+        has_same_content: Callable[[str], bool] = lambda path: False,
     ) -> None:
         super().__init__(source_name, has_filter=bool(selection))
         self._list_source, self._list_target = list_source, list_target
-        self._selection, self._is_equal = selection, is_equal
-        self._local_target, self._is_retargeted = local_target, is_retargeted
+        self._selection, self._may_be_equal = selection, may_be_equal
+        self._local_target, self._has_same_content = local_target, has_same_content
 
     def match_spellings(
         self, directory: str, names: Iterable[str], sources: Iterable[str]
@@ -177,9 +180,9 @@ class TreePlanner(SyncPlanner[os.stat_result]):
 
     def compare(self, path: str, source: os.stat_result, target: os.stat_result) -> ComparisonResult:
         """Return EQUAL if the copy would skip the entry, and otherwise DIFFERENT."""
-        if not self._is_equal(source, target) or (stat.S_ISLNK(source.st_mode) and self._is_retargeted(path)):
-            return ComparisonResult.DIFFERENT
-        return ComparisonResult.EQUAL
+        if self._may_be_equal(source, target) and self._has_same_content(path):
+            return ComparisonResult.EQUAL
+        return ComparisonResult.DIFFERENT
 
     def describe(self, kind: Literal["added", "changed"], path: str, source: os.stat_result) -> SyncChange:
         """Build the `SyncChange` for an added or changed entry."""
@@ -256,7 +259,8 @@ def plan_mirror_upload(
         NotFound: There is something to delete but nothing to copy.
     """
     check_source(source)
-    planner = _upload_planner(tree, source, target, selection)
+    listings = partial(_list_upload_source, source), partial(_list_tree, tree, target)
+    planner = TreePlanner(source, *listings, selection, _may_be_uploaded)
     extraneous = planner.find_extraneous()
 
     def remove(path: str) -> None:
@@ -316,7 +320,7 @@ def plan_mirror_download(
             else:
                 yield name
 
-    planner: TreePlanner = TreePlanner(source, list_tree, list_local, selection, is_equal, target)
+    planner: TreePlanner = TreePlanner(source, list_tree, list_local, selection, may_be_equal, target)
     extraneous = planner.find_extraneous()
     extraneous = Extraneous(list(deletable(extraneous.blocking)), list(deletable(extraneous.others)))
 
@@ -365,21 +369,15 @@ def find_upload_changes(
     tree: TreeToRead | MirrorTarget, source: str, target: str, selection: PathFilter
 ) -> Iterator[SyncChange]:
     """Return the entries that `copy_in` would create or replace."""
-    return (change for change, _ in _upload_planner(tree, source, target, selection).find_changes())
+    contents = _PlannedContents(tree, target, source, is_upload=True)
+    listings = partial(_list_upload_source, source), contents.list_tree
+    return contents.find_changes(
+        TreePlanner(source, *listings, selection, _may_be_uploaded, has_same_content=contents.is_equal)
+    )
 
 
-def _upload_planner(
-    tree: TreeToRead | MirrorTarget, source: str, target: str, selection: PathFilter
-) -> TreePlanner:
-    """Return a planner that compares a local directory with a directory of the tree."""
-
-    def is_equal(local: os.stat_result, stored: os.stat_result) -> bool:
-        """Return True if the stored entry is up to date with the local one."""
-        return is_up_to_date(stored, local.st_mode, local.st_size, local.st_mtime_ns)
-
-    listings = partial(_list_upload_source, source), partial(_list_tree, tree, target)
-    is_retargeted = partial(_have_different_texts, tree, target, source)
-    return TreePlanner(source, *listings, selection, is_equal, is_retargeted=is_retargeted)
+def _may_be_uploaded(local: os.stat_result, stored: os.stat_result) -> bool:
+    return may_be_up_to_date(stored, local.st_mode, local.st_size, local.st_mtime_ns)
 
 
 def find_download_changes(
@@ -387,10 +385,11 @@ def find_download_changes(
 ) -> Iterator[SyncChange]:
     """Return the entries that `copy_out` would create or replace."""
     list_local = partial(_list_local, target) if os.path.isdir(target) else _list_nothing
-    list_tree = partial(_list_tree, tree, source)
-    is_retargeted = partial(_have_different_texts, tree, source, target)
-    planner = TreePlanner(source, list_tree, list_local, selection, is_equal, is_retargeted=is_retargeted)
-    return (change for change, _ in planner.find_changes())
+    contents = _PlannedContents(tree, source, target, is_upload=False)
+    listings = contents.list_tree, list_local
+    return contents.find_changes(
+        TreePlanner(source, *listings, selection, may_be_equal, has_same_content=contents.is_equal)
+    )
 
 
 def list_additions(
@@ -398,15 +397,46 @@ def list_additions(
 ) -> Iterator[SyncChange]:
     """Return the entries that a copy of a directory, local or in `tree`, would create in a new target."""
     list_source = partial(_list_upload_source, source) if tree is None else partial(_list_tree, tree, source)
-    planner = TreePlanner(source, list_source, _list_nothing, selection, is_equal)
+    planner = TreePlanner(source, list_source, _list_nothing, selection, may_be_equal)
     return (change for change, _ in planner.find_changes())
 
 
-def _have_different_texts(tree: TreeToRead | MirrorTarget, root: str, local_root: str, path: str) -> bool:
-    """Compare the symbolic links at a relative path in the tree and in the local directory."""
-    with _ignore_missing():
-        return tree.readlink(_join_tree_path(root, path)) != os.readlink(os.path.join(local_root, path))
-    return True
+class _PlannedContents:
+    """Compares contents for a planner as the copy would, in a tree directory and a local directory."""
+
+    def __init__(
+        self, tree: TreeToRead | MirrorTarget, root: str, local_root: str, *, is_upload: bool
+    ) -> None:
+        self._tree, self._root, self._local_root = tree, root, local_root
+        self._records = CopyRecords()
+        self._comparison = TreeComparison(tree, self._records, is_upload=is_upload)
+        self._listings: dict[str, Mapping[str, TreeEntry]] = {}  # The current directory and its ancestors.
+
+    def find_changes(self, planner: TreePlanner) -> Iterator[SyncChange]:
+        """Yield the planner's changes, and save the comparisons, so that the copy need not repeat them."""
+        with self._records:
+            yield from (change for change, _ in planner.find_changes())
+
+    def list_tree(self, folder: str) -> Mapping[str, os.stat_result]:
+        """Return the status of each entry in a tree directory. The planner lists them depth first."""
+        for finished in self._listings.keys() - {"", *with_parents(folder)}:
+            del self._listings[finished]
+            self._records.save(os.path.join(self._local_root, finished))
+        entries = self._listings[folder] = _list_entries(self._tree, self._root, folder)
+        return {name: entry.stat() for name, entry in entries.items()}
+
+    def is_equal(self, path: str) -> bool:
+        """Compare the bytes of the files, or the texts of the symbolic links, at a relative path."""
+        folder, _, name = path.rpartition("/")
+        entry, local_path = self._listings[folder][name], os.path.join(self._local_root, path)
+        try:
+            if entry.is_symlink():
+                return self._tree.readlink(entry.path) == os.readlink(local_path)
+            return self._comparison.has_same_content(entry, local_path, os.lstat(local_path))
+        except BlockStoreError:
+            raise
+        except OSError:  # The copy reports it.
+            return False
 
 
 def _list_nothing(folder: str) -> Mapping[str, os.stat_result]:
@@ -428,9 +458,14 @@ def _list_upload_source(root: str, folder: str) -> Mapping[str, os.stat_result]:
 
 
 def _list_tree(tree: TreeToRead | MirrorTarget, root: str, folder: str) -> Mapping[str, os.stat_result]:
-    """Return the status of each entry in a tree directory; a missing top directory is empty."""
+    """Return the status of each entry in a tree directory, by name."""
+    return {name: entry.stat() for name, entry in _list_entries(tree, root, folder).items()}
+
+
+def _list_entries(tree: TreeToRead | MirrorTarget, root: str, folder: str) -> Mapping[str, TreeEntry]:
+    """Return the entries of a tree directory; a missing top directory is empty."""
     try:
-        return {entry.name: entry.stat() for entry in tree.scandir(_join_tree_path(root, folder))}
+        return {entry.name: entry for entry in tree.scandir(_join_tree_path(root, folder))}
     except NotFound:
         raise
     except FileNotFoundError:

@@ -24,6 +24,8 @@ from blockstore.models.tree_acls import ACL_NAMES, plan_xattr_copy
 from blockstore.models.tree_rules import DEPTH_MAX, check_xattrs
 from blockstore.portability import ENOATTR, get_xattr, list_xattrs
 from blockstore.sync.callbacks import Copied, OnProgress, OnSkipped, raise_on_skipped
+from blockstore.sync.change_clock import ChangeClock
+from blockstore.sync.copy_records import CopyRecords
 from blockstore.sync.download import exists_error, hide_temp_path, is_per_file_error, new_temp_name
 from blockstore.sync.entry_filter import EntryFilter
 from blockstore.sync.file_permissions import has_custom_macos_acl
@@ -32,6 +34,7 @@ from blockstore.sync.overlaps import into_itself_error, is_same_file
 from blockstore.sync.protected import STORE_IN_USE, StoreNotCopied, check_source, why_protected
 from blockstore.sync.removed_acls import RemovedAcls, lacks_acl_support
 from blockstore.sync.stable_read import copy_stable, read_small
+from blockstore.sync.tree_comparison import TreeComparison, open_regular
 from blockstore.sync.walker import list_directory
 from blockstore.trees.atomic_write import AtomicFileWriter, NewTreeEntry
 from blockstore.trees.metadata import TreeEntry
@@ -48,6 +51,8 @@ class UploadTarget(Protocol):
     """The methods of a blocking `FileTree` that an upload uses."""
 
     def stat(self, path: str, *, follow_symlinks: bool = True) -> os.stat_result: ...
+
+    def read(self, path: str, start: int = 0, length: int = -1) -> bytes: ...
 
     def exists(self, path: str) -> bool: ...
 
@@ -111,7 +116,8 @@ def copy_in(
     # A new directory has only inherited ACLs, whose removal needs no warning.
     may_lose_acls = lacks_acl_support(_follow(source)) and tree.exists(target)
     tree.mkdir(target, parents=True, exist_ok=True)
-    upload.fill(source, entries, target.rstrip("/"), upload.open_target(target))
+    with upload.records:
+        upload.fill(source, entries, target.rstrip("/"), upload.open_target(target))
     if not upload.entry_filter.is_only_ancestor(source):
         upload_attributes(tree, source, target, on_left_out, removed_acls if may_lose_acls else None)
     upload.entry_filter.report_missing(on_left_out)
@@ -130,6 +136,8 @@ class _TreeUpload:
     ) -> None:
         self._tree, self._on_progress, self._on_skipped = tree, on_progress, on_left_out
         self.entry_filter, self._replaces, self._removed_acls = entry_filter, replaces, removed_acls
+        self.records = CopyRecords()
+        self._comparison = TreeComparison(tree, self.records, is_upload=True)
         # The first copied path of each hard-linked inode.
         self._hard_link_paths: dict[tuple[int, int], str] = {}
         self.n_names = self.n_bytes = 0
@@ -170,6 +178,7 @@ class _TreeUpload:
                 else:
                     self._copy(entry, f"{target}/{entry.name}", existing, batch)
         batch.flush()
+        self.records.save(source)
         for entry in folders:
             if why_protected(entry.path) == STORE_IN_USE:
                 self._on_skipped(entry.path, StoreNotCopied(entry.path))
@@ -233,7 +242,7 @@ class _TreeUpload:
         identity, previous = (status.st_dev, status.st_ino), existing.get(entry.name)
         first = self._hard_link_paths.get(identity)
         if previous is not None:
-            if not self._is_current(previous, status, first) or self._is_retargeted(entry, path):
+            if not self._is_current(previous, entry.path, status, first) or self._is_retargeted(entry, path):
                 batch.flush()
                 if not self._replaces:
                     raise exists_error(path)
@@ -252,18 +261,24 @@ class _TreeUpload:
             self._tree.link(first, path)
             self._advance(1, 0)
         elif stat.S_ISREG(status.st_mode):
-            with open(entry.path, "rb", 0, opener=_open) as file:
+            with open(entry.path, "rb", 0, opener=open_regular) as file:
+                origin = self.records.clock.read_version(file.fileno())
                 content = read_small(file)
                 if content is None:
                     batch.flush()
-                    size = copy_file(self._tree, file, path, on_left_out=self._on_skipped, exclusive=True)
-                    self._advance(1, size)
+                    self._advance(1, self._copy_file(file, path))
                 else:
-                    batch.add(_build_entry(file.fileno(), entry.path, *content, self._on_skipped))
+                    new = _build_entry(file.fileno(), entry.path, *content, self._on_skipped)
+                    batch.add(new._replace(origin=origin))
         else:
             batch.add(self._build_special_entry(entry, status))
         if status.st_nlink > 1:
             self._hard_link_paths[identity] = path
+
+    def _copy_file(self, file: BinaryIO, path: str) -> int:
+        return copy_file(
+            self._tree, file, path, on_left_out=self._on_skipped, exclusive=True, clock=self.records.clock
+        )
 
     def _replace(self, entry: os.DirEntry[str], path: str, status: os.stat_result, first: str | None) -> None:
         """Replace a tree entry atomically through a temporary name. Other hard links keep the old file."""
@@ -273,8 +288,8 @@ class _TreeUpload:
             if first is not None:
                 self._tree.link(first, temp_path)
             elif stat.S_ISREG(status.st_mode):
-                with open(entry.path, "rb", 0, opener=_open) as file:
-                    copy_file(self._tree, file, temp_path, on_left_out=self._on_skipped, exclusive=True)
+                with open(entry.path, "rb", 0, opener=open_regular) as file:
+                    self._copy_file(file, temp_path)
             else:
                 new = self._build_special_entry(entry, status)
                 self._tree._create_many(folder or "/", [new._replace(name=hidden)])
@@ -311,6 +326,9 @@ class _TreeUpload:
                 path, mode=None if entry.is_symlink() else status.st_mode, uid=status.st_uid,
                 gid=status.st_gid, follow_symlinks=False,
             )  # fmt: skip
+        elif existing.xattrs == xattrs:
+            return
+        self._comparison.keep_record(existing, entry.path, status)
 
     def _build_special_entry(self, entry: os.DirEntry[str], status: os.stat_result) -> NewTreeEntry:
         """Build the new tree entry for a symlink or special file."""
@@ -321,14 +339,18 @@ class _TreeUpload:
         """Return True if the entry is a symlink whose copy in the tree points somewhere else."""
         return entry.is_symlink() and os.readlink(entry.path) != self._tree.readlink(path)
 
-    def _is_current(self, existing: TreeEntry, status: os.stat_result, first: str | None) -> bool:
+    def _is_current(
+        self, existing: TreeEntry, source: str, status: os.stat_result, first: str | None
+    ) -> bool:
         """Return True if the tree entry is up to date.
 
         `first` is an already copied hard link to the same file.
         """
         if first is not None:
             return self._tree.stat(first, follow_symlinks=False).st_ino == existing.inode()
-        return is_up_to_date(existing.stat(), status.st_mode, status.st_size, status.st_mtime_ns)
+        if not may_be_up_to_date(existing.stat(), status.st_mode, status.st_size, status.st_mtime_ns):
+            return False
+        return self._comparison.has_same_content(existing, source, status)
 
 
 class _EntryBatch:
@@ -358,14 +380,20 @@ class _EntryBatch:
 
     def _create_missing(self) -> None:
         """Create only the missing entries, because another client is copying the same files."""
-        existing = {entry.name: entry.stat() for entry in self._tree.scandir(self._folder)}
+        existing = {entry.name: entry for entry in self._tree.scandir(self._folder)}
         missing = [
             new
             for new in self._waiting
-            if new.name not in existing
-            or not is_up_to_date(existing[new.name], new.mode, len(new.data), new.mtime)
+            if new.name not in existing or not self._is_equal(existing[new.name], new)
         ]
         self._tree._create_many(self._folder, missing)
+
+    def _is_equal(self, existing: TreeEntry, new: NewTreeEntry) -> bool:
+        if not may_be_up_to_date(existing.stat(), new.mode, len(new.data), new.mtime):
+            return False
+        if existing.is_symlink():
+            return os.fsencode(self._tree.readlink(existing.path)) == new.data
+        return not existing.is_file() or self._tree.read(existing.path) == new.data
 
 
 def copy_file(
@@ -377,6 +405,7 @@ def copy_file(
     on_left_out: OnSkipped = raise_on_skipped,
     exclusive: bool = False,
     removed_acls: RemovedAcls | None = None,
+    clock: ChangeClock | None = None,
 ) -> int:
     """Copy a newly opened, unbuffered local file to `path` atomically, and return the number of bytes.
 
@@ -388,6 +417,7 @@ def copy_file(
     """
     if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
         return copy_stream(tree, file, path, advance)
+    origin = (clock or ChangeClock()).read_version(file.fileno())
     with tree._whole_file() as writer:
         status, size = copy_stable(file, writer.write, writer.discard, advance)
         stored = {} if exclusive else _read_xattrs_if_up_to_date(tree, path, status)
@@ -400,7 +430,7 @@ def copy_file(
         if removed_acls is not None and lacks_acl_support(file.fileno()):
             with suppress(FileNotFoundError):
                 replaced = stored or tree.getxattrs(path)
-        _put(writer, path, new._replace(xattrs=xattrs), size, exclusive=exclusive)
+        _put(writer, path, new._replace(xattrs=xattrs, origin=origin), size, exclusive=exclusive)
     if removed_acls is not None:
         removed_acls.record(file.fileno(), status.st_mode, path, replaced, xattrs)
     return size
@@ -409,7 +439,7 @@ def copy_file(
 def _read_xattrs_if_up_to_date(tree: UploadTarget, path: str, source: os.stat_result) -> Mapping[str, bytes]:
     """Return a tree file's extended attributes, or none if it is missing or differs from `source`."""
     with suppress(FileNotFoundError):
-        if is_up_to_date(tree.stat(path), source.st_mode, source.st_size, source.st_mtime_ns):
+        if may_be_up_to_date(tree.stat(path), source.st_mode, source.st_size, source.st_mtime_ns):
             return tree.getxattrs(path)
     return {}
 
@@ -431,11 +461,6 @@ def _put(
     except FileNotFoundError as error:
         error.filename = os.path.dirname(path)  # The parent directory is what is missing.
         raise
-
-
-def _open(path: str, flags: int) -> int:
-    """Open a file without following a link or blocking on a FIFO, in case the file was just replaced."""
-    return os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK)
 
 
 def _build_entry(
@@ -488,7 +513,7 @@ def _can_store(xattrs: Mapping[str, bytes], path: str, on_left_out: OnSkipped) -
     return True
 
 
-def is_up_to_date(existing: os.stat_result, mode: int, size: int, mtime: int) -> bool:
+def may_be_up_to_date(existing: os.stat_result, mode: int, size: int, mtime: int) -> bool:
     """Return True if a tree file has the given type, size and modification time."""
     kind = stat.S_IFMT(mode)
     has_size = kind in (stat.S_IFREG, stat.S_IFLNK)

@@ -20,6 +20,7 @@ from blockstore.codec.messages import ABSENT
 from blockstore.config import BATCH_BYTES_MAX, OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, NoSpace
 from blockstore.models import tree_rules as rules
+from blockstore.models.copy_origin import origin_mark
 from blockstore.models.tree import SPAN_BYTES, Inode, entry_key
 from blockstore.models.tree_rules import SEARCH, WRITE, TreeTransaction, check_access, refuse
 from blockstore.trees.context import (
@@ -47,6 +48,7 @@ class NewTreeEntry(NamedTuple):
     xattrs: dict[str, bytes]
     device: int
     data: bytes  # The content of a file of up to 1 MiB, or the target of a symbolic link.
+    origin: bytes = b""  # The version of the local file from which a regular file is copied.
 
 
 class StagedContent(NamedTuple):
@@ -87,14 +89,14 @@ async def commit_file(
             inode = rules.new_inode(spot, tree.who, number, stat.S_IFREG | FILE_MODE, now)
             inode = inode._replace(size=content.size)
         if existing is None or exclusive:
-            return rules.create(spot, tree.who, inode, content.first, now)
+            return rules.create(spot, tree.who, _with_origin(inode, new), content.first, now)
         if existing.is_directory:
             refuse(errno.EISDIR, path)
         check_access(existing, tree.who, WRITE, path)
         change = TreeTransaction()
         change.rely_on(spot)
         inode = inode._replace(ino=existing.ino, links=existing.links, writes=existing.writes + 1)
-        change.put(spot.inode_key, inode, content.first, spot.version)
+        change.put(spot.inode_key, _with_origin(inode, new), content.first, spot.version)
         if existing.has_parts:
             change.orphans.append(existing)
         return change
@@ -105,6 +107,10 @@ async def commit_file(
         if is_refusal(error):
             await drop_staged_data(tree, content.number, timeout)
         raise
+
+
+def _with_origin(inode: Inode, new: NewTreeEntry | None) -> Inode:
+    return inode._replace(parent=origin_mark(new.origin, inode)) if new and new.origin else inode
 
 
 async def stage_part(tree: TreeContext, number: int, start: int, data: bytes, timeout: TimeLimit) -> int:
@@ -154,7 +160,7 @@ async def create_entries(
                     number, new.mode, new.uid, new.gid, len(new.data), 1, new.mtime, now, new.atime, 0,
                     number, new.device, new.xattrs,
                 )  # fmt: skip
-                change.put(key, inode, new.data, ABSENT)
+                change.put(key, _with_origin(inode, new), new.data, ABSENT)
             change.touch(directory.ino, now, len(batch))
             return change
 

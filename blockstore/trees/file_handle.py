@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import stat
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Generator
@@ -246,7 +247,7 @@ def stat_of(inode: Inode) -> os.stat_result:
     times = (inode.atime, inode.mtime, inode.ctime)
     extra_fields: dict[str, Any] = {
         "st_blksize": 4_096, "st_blocks": -(-inode.size // 512),
-        "st_rdev": 0 if inode.is_directory else inode.parent,
+        "st_rdev": inode.parent if inode.mode & stat.S_IFCHR else 0,  # Block devices also have this bit.
     }  # fmt: skip
     for name, value in zip(("atime", "mtime", "ctime"), times, strict=True):
         extra_fields |= {f"st_{name}": value / 1e9, f"st_{name}_ns": value}

@@ -11,13 +11,16 @@ import os
 import stat
 from collections.abc import Sequence
 
+from blockstore.client.equality import COMPARED_BYTES
 from blockstore.client.timeouts import TimeLimit
-from blockstore.errors import NotFound, PreconditionFailed
+from blockstore.errors import BlockStoreError, Corrupt, NotFound, PreconditionFailed
 from blockstore.models.bucket import is_missing_object
+from blockstore.models.copy_origin import tree_version
 from blockstore.models.object_history import MissingRestoreResult
 from blockstore.models.tree import Inode, decode_inode, entry_key
 from blockstore.models.tree_rules import SUPERUSER, refuse
 from blockstore.trees.context import TreeContext, resolve_path
+from blockstore.trees.file_io import read_link, read_path
 from blockstore.trees.restore import ENTRIES_PER_REQUEST, PathRestore, SnapshotEntry, fetch_entry_page
 from blockstore.trees.rollback import OnRestored
 
@@ -67,7 +70,10 @@ class MissingPathRestore:
                 self._differing.append(target)
             names = await self._merge_directory(original, existing, target)
             return [(os.path.join(path, name), os.path.join(target, name)) for name in names]
-        self._note_existing(target, original, existing)
+        if not self._try_judge(target, original, existing) and not await self._is_equal(
+            path, target, original
+        ):
+            self._differing.append(target)
         return []
 
     async def _merge_directory(self, original: Inode, folder: Inode, target: str) -> list[str]:
@@ -88,10 +94,8 @@ class MissingPathRestore:
                     remaining.append(name)
                 elif existing is None and not inode.has_parts:  # A refused batch would leak copied parts.
                     batch.append((name, inode, key))
-                elif existing is None or existing.is_elsewhere:
+                elif existing is None or existing.is_elsewhere or not self._try_judge(path, inode, existing):
                     remaining.append(name)
-                else:
-                    self._note_existing(path, inode, existing)
             if not await self._try_batch(folder, batch):
                 remaining += [name for name, _, _ in batch]
         return [os.fsdecode(name) for name in remaining]
@@ -131,11 +135,33 @@ class MissingPathRestore:
         except (FileNotFoundError, NotADirectoryError):
             return None
 
-    def _note_existing(self, path: str, original: Inode, existing: Inode) -> None:
+    def _try_judge(self, path: str, original: Inode, existing: Inode) -> bool:
+        """Note a name that is blocked or differs. Return False if only the contents can tell."""
         if stat.S_IFMT(original.mode) != stat.S_IFMT(existing.mode):
             self._blocked.append(path)
         elif (original.size, original.mtime) != (existing.size, existing.mtime):
             self._differing.append(path)
+        else:
+            return not original.size or tree_version(original) == tree_version(existing)
+        return True
+
+    async def _is_equal(self, path: str, target: str, original: Inode) -> bool:
+        """Compare the contents of two files or links of equal size. One that cannot be read differs."""
+        snapshot, live, timeout = self._snapshot, self._live, self._timeout
+        try:
+            if original.is_link:
+                return await read_link(snapshot, path, timeout) == await read_link(live, target, timeout)
+            for start in range(0, original.size, COMPARED_BYTES):
+                piece = await read_path(snapshot, path, start, COMPARED_BYTES, timeout)
+                if piece != await read_path(live, target, start, COMPARED_BYTES, timeout):
+                    return False
+        except Corrupt:
+            return False
+        except BlockStoreError:
+            raise
+        except OSError:
+            return False
+        return True
 
 
 def _access_of(directory: Inode) -> tuple[object, ...]:

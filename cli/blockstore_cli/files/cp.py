@@ -52,7 +52,7 @@ class ObjectCopyCommand(FilteringCommand, ObjectCommand):
 @filter_options("Requires -r.")
 @click.option("--skip", is_flag=True, help="Skip files that cannot be copied, and exit successfully.")
 @click.option(
-    "--checksum", is_flag=True, help="Compare contents instead of size and modification time. Requires -r."
+    "--checksum", is_flag=True, help="Also compare unchanged files, to repair damaged copies. Requires -r."
 )
 @click.option(
     "--dry-run",

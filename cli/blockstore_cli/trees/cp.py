@@ -95,10 +95,9 @@ def cp(
     source keeps its name. To copy only the contents of one of these sources, add a trailing slash: `a` is
     copied to TARGET/a, but the files in `a/` are copied directly into TARGET.
 
-    Files with the same size and modification time are skipped. When you copy a directory, existing files are
-    overwritten only if you pass --replace or --delete. Without these options, a target file that differs from
-    its source causes an error, and a local TARGET must not exist yet unless you are resuming an interrupted
-    copy.
+    Unchanged files are skipped. When you copy a directory, existing files are overwritten only if you pass
+    --replace or --delete. Without these options, a target file that differs from its source causes an error,
+    and a local TARGET must not exist yet unless you are resuming an interrupted copy.
 
     Include and exclude patterns are checked in the order given, and the first match wins. --delete does not
     delete excluded files, and refuses several sources if one has a trailing slash.

@@ -13,7 +13,7 @@ import pytest
 import blockstore
 from blockstore.errors import Corrupt, Unavailable
 from blockstore.ids import MiB
-from blockstore.sync import bucket_directions, bucket_prefix, object_transfer
+from blockstore.sync import bucket_directions, bucket_prefix, copy_records, file_comparison, object_transfer
 from blockstore_cli import main, output
 from blockstore_cli.files import transfers
 from tests.support.command_line import CommandRunner, command, mentions
@@ -260,8 +260,10 @@ def test_progress_reaches_expected_totals(
 
 
 def test_checksum_option_compares_content(
-    command: CommandRunner, bucket: blockstore.Bucket, tmp_path: Path
+    command: CommandRunner, bucket: blockstore.Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    for module in (copy_records, file_comparison):  # Damage on a disk leaves the ctime unchanged.
+        monkeypatch.setattr(module, "local_version", lambda status: b"%d" % status.st_ino)
     for name in ("same", "rotten"):
         bucket.put(name, b"12345", metadata={"mtime": "1445438282.5"})
     command("cp", "-r", "b:", tmp_path)

@@ -55,8 +55,8 @@ def test_repeated_copy_sends_only_changes(command: CommandRunner, source: Path, 
     assert change == "~ x/a  195 KiB"
     assert mentions(summary, "1", "2 unchanged")
     os.utime(source / "a", ns=(times.st_atime_ns, times.st_mtime_ns))  # Now only the content differs.
-    assert command("cp", "-r", source, "r1:x", "--json").json()["objects"] == 0
-    assert command("cp", "-r", source, "r1:x", "--checksum", "--json").json()["objects"] == 1
+    assert command("cp", "-r", source, "r1:x", "--json").json()["objects"] == 1
+    assert command("cp", "-r", source, "r1:x", "--checksum", "--json").json()["objects"] == 0
 
     back = tmp_path / "back"
     assert command("cp", "-r", "r1:x", back, "--json").json()["objects"] == 3

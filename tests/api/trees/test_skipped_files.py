@@ -27,7 +27,7 @@ IN_2300 = 10_413_792_000
 def unreadable(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     """Names for which opening fails. The failure is simulated because root can open any file."""
     names: set[str] = set()
-    open_file, list_folder = upload._open, upload._entries
+    open_file, list_folder = upload.open_regular, upload._entries
 
     def check(path: str) -> None:
         if os.path.basename(path) in names:
@@ -41,7 +41,7 @@ def unreadable(monkeypatch: pytest.MonkeyPatch) -> set[str]:
         check(path)
         return list_folder(path)
 
-    monkeypatch.setattr(upload, "_open", open_checked)
+    monkeypatch.setattr(upload, "open_regular", open_checked)
     monkeypatch.setattr(upload, "_entries", list_checked)
     return names
 

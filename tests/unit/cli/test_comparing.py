@@ -21,7 +21,7 @@ def verdicts(
     return [(change.kind, change.name, verdict) for change, verdict in planner.find_changes()]
 
 
-def test_size_and_time_decide_where_both_have_one() -> None:
+def test_size_and_time_prove_only_that_files_differ() -> None:
     sources = {
         name: SyncAttributes(5, 7 * SECOND) for name in ("equal", "longer", "touched", "new", "unknown")
     }
@@ -32,6 +32,7 @@ def test_size_and_time_decide_where_both_have_one() -> None:
         "unknown": SyncAttributes(5, None, "c"),
     }
     assert verdicts(sources, targets) == [
+        ("changed", "equal", ComparisonResult.UNKNOWN),
         ("changed", "longer", ComparisonResult.DIFFERENT),
         ("added", "new", ComparisonResult.DIFFERENT),
         ("changed", "touched", ComparisonResult.DIFFERENT),

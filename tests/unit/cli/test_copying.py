@@ -6,6 +6,8 @@ import pytest
 import trio
 
 from blockstore.errors import Corrupt, NotFound
+from blockstore.models.bucket import ObjectInfo
+from blockstore.sync.copy_records import CopyRecords
 from blockstore.sync.local_target import TargetDirectory
 from blockstore.sync.object_download import BATCH_BYTES_MAX, ObjectDownloader, split_downloads
 from blockstore.sync.object_transfer import run_concurrently
@@ -38,6 +40,8 @@ class DamagedBucket:
 
 
 class IntactReader:
+    info = ObjectInfo("x/fine", 5, "1-00000000", 0.0, {}, 1)
+
     def __init__(self):
         self.pieces = [b"", b"12345"]
 
@@ -57,7 +61,7 @@ def test_damaged_object_does_not_block_others(tmp_path: Path) -> None:
     async def program() -> None:
         with TargetDirectory(tmp_path) as tree:
             fetching = ObjectDownloader(
-                DamagedBucket(), "x/", tree, ProgressLine("copied", 3, 15), left_out.append
+                DamagedBucket(), "x/", tree, ProgressLine("copied", 3, 15), left_out.append, CopyRecords()
             )
             await fetching.fetch([SyncChange("added", name, 5) for name in ("bad", "fine", "gone")])
 

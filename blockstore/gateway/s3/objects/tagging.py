@@ -24,7 +24,7 @@ from blockstore.gateway.s3.request import S3Request
 from blockstore.gateway.s3.snapshot_folder import locate_indexed
 from blockstore.gateway.s3.tags import OBJECT_TAGS_MAX, tagging_document, tags_of_document
 from blockstore.gateway.s3.versions.headers import version_headers
-from blockstore.models.bucket import METADATA_BYTES_MAX, encode_meta
+from blockstore.models.bucket import METADATA_BYTES_MAX, decode_origin, encode_meta, with_origin
 from blockstore.models.s3_metadata import (
     PART_CHECKSUMS,
     find_tags,
@@ -87,7 +87,7 @@ async def _replace_tags(call: S3Request, bucket: OpenBucket, tags: Mapping[str, 
         pinned = with_pinned_etag(version.metadata, version.created_sequence, entry.crc, version.modified)
         metadata = shrink_to_fit(with_tags(pinned, tags), PART_CHECKSUMS)
         check_metadata_fits(metadata)
-        meta = encode_meta(metadata, version.modified)
+        meta = with_origin(encode_meta(metadata, version.modified), decode_origin(entry.meta))
         mutation = KeyMutation(entry.key, meta, expected=entry.sequence, source=entry.key)
         with suppress(PreconditionFailed):
             if entry.stamp or await bucket.fetch_versioning() is not None:
