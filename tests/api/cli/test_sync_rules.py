@@ -67,19 +67,23 @@ def test_download_tolerates_rounded_times(
     remote: Remote, local_ns: int, bucket_skips: bool, tree_skips: bool
 ) -> None:
     write_dated("in", b"new", MTIME_NS)
-    write_dated("out", b"old", local_ns)
+    write_dated("out", b"new", local_ns)
+    ino = os.stat("out/f").st_ino
     assert remote.upload("in") == remote.download("out") == 0
     skips = tree_skips if remote.is_tree else bucket_skips
-    assert read_files("out") == {"f": b"old" if skips else b"new"}
+    assert (os.stat("out/f").st_ino == ino) == skips
+    write_dated("out", b"old", local_ns)
+    assert remote.download("out") == 0
+    assert read_files("out") == {"f": b"new"}
 
 
-@pytest.mark.parametrize(("local_ns", "skips"), [(MTIME_NS, True), (MTIME_NS - 500, False)])
-def test_upload_trusts_only_an_exact_time(remote: Remote, local_ns: int, skips: bool) -> None:
+@pytest.mark.parametrize("local_ns", [MTIME_NS, MTIME_NS - 500])
+def test_upload_trusts_no_time(remote: Remote, local_ns: int) -> None:
     write_dated("in", b"old", MTIME_NS)
     assert remote.upload("in") == 0
     write_dated("in", b"new", local_ns)
     assert remote.upload("in") == 0
-    assert remote.files() == {"f": b"old" if skips else b"new"}
+    assert remote.files() == {"f": b"new"}
 
 
 def test_delete_spares_excluded_files_in_extraneous_directories(remote: Remote) -> None:

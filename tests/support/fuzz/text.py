@@ -12,6 +12,8 @@ from blockstore.admin.node_plan import parse_digest
 from blockstore.admin.upgrade_plan import _parse_version
 from blockstore.client import location
 from blockstore.client.history import choose_snapshot
+from blockstore.codec.checksum import crc32c
+from blockstore.codec.files import copy_record
 from blockstore.codec.scope import parse_scope
 from blockstore.config import HTTP_HEADER_BYTES_MAX
 from blockstore.daemon import local_cluster
@@ -130,6 +132,15 @@ def _bucket_meta() -> FuzzTarget:
         for metadata in ({}, {"a": "b"}, {"content-type": "image/jpeg", "größe": "1" * 300})
     ]
     return FuzzTarget(lambda data: bucket.info_of(b"name", 5, data, 9, 7), corpus)
+
+
+def _copy_record() -> FuzzTarget:
+    def reseal(data: bytearray) -> None:
+        data[:4] = crc32c(bytes(data[4:])).to_bytes(4, "little")
+
+    entries = {b"name": copy_record.EqualVersions(bytes(16), (b"a" * 16, b"b" * 16))}
+    corpus = [copy_record.encode_record(copy_record.CopyRecord(b"/srv/app", entries))]
+    return FuzzTarget(copy_record.decode_record, corpus, reseal)
 
 
 def _expiry_rules() -> FuzzTarget:
@@ -370,6 +381,10 @@ TEXTS = {
     "cluster-file": _cluster_file(),
     "moved-file": _moved_file(),
     "bucket-meta": _bucket_meta(),
+    "bucket-origin": FuzzTarget(
+        bucket.decode_origin, [bucket.with_origin(bucket.encode_meta({"a": "b"}, 1.5), bytes(16))]
+    ),
+    "copy-record": _copy_record(),
     "expiry-rules": _expiry_rules(),
     "expiry-undo": _expiry_undo(),
     "names": _names(),
