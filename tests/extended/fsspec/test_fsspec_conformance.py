@@ -11,7 +11,7 @@ from fsspec.tests import abstract
 
 def join(*parts):
     """Join a path. Brackets alone are literal, so the suite's `file[1-2]` becomes `fil?[1-2]`."""
-    return posixpath.join(*(re.sub(r"\w(\[\d-\d\])$", r"?\1", part) for part in parts))
+    return posixpath.join(*(re.sub(r"\w(\[\d-\d\])$", r"?\1", str(part)) for part in parts))
 
 
 class Fixtures(abstract.AbstractFixtures):
@@ -23,8 +23,9 @@ class Fixtures(abstract.AbstractFixtures):
     def fs_join(self):
         return join
 
-    @pytest.fixture
-    def local_join(self):
+    @pytest.fixture(scope="class")
+    @classmethod
+    def local_join(cls):
         return join
 
     @pytest.fixture
