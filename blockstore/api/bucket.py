@@ -315,8 +315,9 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
         """Open an object as a file.
 
         Closing the file stores the object atomically, as `put` does. If the file's `with` block raises an
-        exception or a write fails, nothing is stored. Beyond 16 MiB, modes `w` and `x` upload the data as
-        hidden parts while it is written, and the other modes buffer it in a local temporary file.
+        exception, a write fails or the file is closed during an exception, nothing is stored. Beyond 16 MiB,
+        modes `w` and `x` upload the data as hidden parts while it is written, and the other modes buffer it
+        in a local temporary file.
 
         Args:
             name: The name of the object.

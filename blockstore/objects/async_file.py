@@ -8,15 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from contextlib import nullcontext
-from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
 from blockstore.client.reads.snapshot_reader import VersionSource
 from blockstore.objects.file_mode import FileMode
-from blockstore.objects.object_file import ObjectReader, ObjectWriter, TextObjectWriter, read_text
+from blockstore.objects.object_file import ObjectReader, ObjectWriter, TextObjectWriter, read_text, record_of
 from blockstore.objects.object_reader import OpenVersion
-from blockstore.objects.with_block import WithBlock
+from blockstore.objects.with_block import WithBlock, raise_interruption
 from blockstore.objects.write_buffer import ObjectWriteBuffer
 from blockstore.public import public
 from blockstore.runtime.loop.async_compat import SerialExecutor, is_under_asyncio, run_in_loop
@@ -90,20 +89,34 @@ class AwaitedFile(NeedsAsyncWith):
         """Whether the file is closed."""
         return self._block.is_close_deferred or bool(self._file.closed)
 
-    async def aclose(self) -> None:
+    async def aclose(self, *, partial: bool = False) -> None:
         """Close the file and store any written data as the object.
 
         The write is atomic, and durable when this method returns. The file is closed even if storing fails.
         While an exception from inside the file's own `async with` block is being handled, the file is only
-        marked as closed. It is then stored at the end of that block, unless the block raises.
+        marked as closed. It is then stored at the end of that block, unless the block raises. Outside that
+        block, a close during an exception that arose after `open` stores nothing and raises, as
+        `ObjectWriter.close` does. A file that is never closed is discarded, and the program exits with
+        code 120.
+
+        Args:
+            partial: Store what has been written, even during an exception.
 
         Raises:
             PreconditionFailed: Another client changed the object while it was open in mode `a` or `r+`.
                 Nothing was written.
             Unavailable: The timeout expired. The write may or may not have happened.
         """
-        if not self._block.try_defer_close():
+        if self._draft is None:
             await self._run(self._file.close)
+        elif partial:
+            self._block.is_close_deferred = False
+            await self._store(lambda: self._file.close(partial=True))
+        elif not self.closed and not self._block.try_defer_close():
+            if self._draft.is_changed and (error := self._block.find_interruption()) is not None:
+                await self._discard()
+                raise_interruption(error, self._draft.name)
+            await self._store(self._file.close)
 
     def __aiter__(self) -> Self:
         return self
@@ -126,18 +139,26 @@ class AwaitedFile(NeedsAsyncWith):
             await self.aclose()
             return
         self._block.leave()
+        await (self._store(self._file.close) if error is None else self._discard())
+
+    async def _store(self, close: Callable[[], None]) -> None:
+        """Run `close`. If that is cancelled, the caller has its error, so the file is not also a loss."""
+        record_of(self._file.buffer if isinstance(self._file, TextObjectWriter) else self._file).release()  # type: ignore[arg-type]
         try:
-            if error is None:
-                await self._run(self._file.close)
+            await self._run(close)
         finally:
-            if self._draft is not None and self._draft.parts is not None:  # Discarding needs the store.
-                with nullcontext() if is_under_asyncio() else trio.CancelScope(shield=True):
-                    await self._run(self._file.discard)
-            elif error is not None:
-                self._file.discard()
+            if self._draft is not None and self._draft.parts is not None:
+                await self._discard()
+
+    async def _discard(self) -> None:
+        if self._draft is not None and self._draft.parts is not None:  # Discarding needs the store.
+            with nullcontext() if is_under_asyncio() else trio.CancelScope(shield=True):
+                await self._run(self._file.discard)
+        else:
+            self._file.discard()
 
     async def _run(self, work: Callable[..., Any], *arguments: object) -> Any:
         """Call `work` with the arguments in the file's thread and return its result."""
         if self._block.is_close_deferred:
             raise ValueError("I/O operation on closed file.")
-        return await self._thread.run(partial(work, *arguments))
+        return await self._thread.run(lambda: work(*arguments))

@@ -1,18 +1,16 @@
 """Standard `io` file objects for reading and writing objects.
 
 Reads fetch one block at a time. Writes are collected (`write_buffer.py`) and become the object when the file
-is closed. They are discarded if the `with` block fails or the file is never closed.
-
-Python hides `ResourceWarning` by default, and `frame.to_csv(bucket.open("x.csv", "w"))` looks correct. An
-unclosed file is therefore also reported with a log warning, which is visible by default.
+is closed. They are discarded if the writer fails (`with_block.py`). A file that is never closed replaces no
+object (`unclosed_files.py`).
 """
 
 from __future__ import annotations
 
 import atexit
+import errno
 import fcntl
 import io
-import logging
 import operator
 import os
 import tempfile
@@ -21,7 +19,7 @@ import warnings
 import weakref
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from functools import partial
+from dataclasses import replace
 from types import TracebackType
 from typing import Any, BinaryIO, Self, TypeVar, cast
 
@@ -34,15 +32,14 @@ from blockstore.models.bucket import ObjectInfo
 from blockstore.objects.file_mode import FileMode
 from blockstore.objects.object_reader import OpenVersion, fetch_block, seek_position
 from blockstore.objects.part_writer import RunUpload, UploadTarget
-from blockstore.objects.with_block import WithBlock
+from blockstore.objects.unclosed_files import OpenFileRecord
+from blockstore.objects.with_block import WithBlock, raise_interruption
 from blockstore.objects.write_buffer import ObjectWriteBuffer, PutWriteBuffer
 from blockstore.public import public
-from blockstore.runtime.machine.exit_hooks import call_at_exit, cancel_call_at_exit
 from blockstore.runtime.machine.fork_safety import no_forks
 from blockstore.runtime.machine.process_id import process_id
 from blockstore.runtime.result_buffer import BytesAssembler
 
-log = logging.getLogger("blockstore.api")
 T = TypeVar("T")
 
 RunFetch = Callable[[Callable[[VersionSource], Coroutine[Any, Any, bytes]]], bytes]
@@ -50,6 +47,8 @@ RunFetch = Callable[[Callable[[VersionSource], Coroutine[Any, Any, bytes]]], byt
 
 FILE_BUFFER_BYTES = 64 * KiB
 """The buffer size for small reads and lines. Larger reads bypass the buffer."""
+
+_FAILED_WRITE = "one of its writes had failed"
 
 
 class _SharedFlags:
@@ -166,10 +165,10 @@ def read_text(file: ObjectReader, mode: FileMode) -> io.TextIOWrapper:
 
 
 def open_writer(
-    draft: ObjectWriteBuffer, put: PutWriteBuffer, run_upload: RunUpload
+    draft: ObjectWriteBuffer, put: PutWriteBuffer, run_upload: RunUpload, store: object = None
 ) -> ObjectWriter | TextObjectWriter:
-    """Return a binary or text writer, depending on the mode of `draft`."""
-    file, mode = ObjectWriter(draft, put, UploadTarget(draft.name, run_upload)), draft.mode
+    """Return a binary or text writer, depending on the mode of `draft`. See `OpenFileRecord.store`."""
+    file, mode = ObjectWriter(draft, put, UploadTarget(draft.name, run_upload), store), draft.mode
     if not mode.is_text:
         return file
     # An unclosed file that continues an object is reported only if it has seen a change.
@@ -183,17 +182,22 @@ class ObjectWriter(io.BufferedIOBase):
     """A writable binary file, as returned by `Bucket.open`.
 
     The object appears atomically when the file is closed. Nothing is stored if the `with` block raises an
-    exception, a write fails or the file is never closed.
+    exception, a write fails or the file is closed during an exception.
+
+    A file that is never closed is stored only if its name is free. Otherwise `Store.close` raises
+    `InvalidRequest`, or the program exits with code 120.
 
     Attributes:
         name: The name of the object.
         info: Information about the stored object, or `None` until the file has been closed successfully.
     """
 
-    _is_collected = False
-
     def __init__(
-        self, draft: ObjectWriteBuffer, put: PutWriteBuffer, target: UploadTarget | None = None
+        self,
+        draft: ObjectWriteBuffer,
+        put: PutWriteBuffer,
+        target: UploadTarget | None = None,
+        store: object = None,
     ) -> None:
         if draft.mode.begins in "wx" and not draft.mode.updates:
             draft.target = target
@@ -206,8 +210,7 @@ class ObjectWriter(io.BufferedIOBase):
         self._fork_guard = ForkGuard(draft.name, draft.file)
         self.name = draft.name
         self.info: ObjectInfo | None = None
-        self._report_unclosed = partial(_log_unclosed_file, draft, process_id())
-        call_at_exit(self._report_unclosed)
+        self._record = OpenFileRecord(self, draft, self._block, store)
 
     @property
     def closed(self) -> bool:
@@ -249,8 +252,15 @@ class ObjectWriter(io.BufferedIOBase):
             OSError: Writing to the local temporary file failed.
             Unavailable: The timeout expired while a part was being uploaded.
         """
-        draft, view = self._draft, view_data(data).cast("B")
+        try:
+            draft, view = self._draft, view_data(data).cast("B")
+            if draft.file.closed and view:
+                self._record.note_late_write()
+        except Exception:
+            self._record.objection = _FAILED_WRITE
+            raise
         with self._lock:
+            self._record.note_change()
             self._check_intact()
             if draft.mode.begins == "a":
                 draft.file.seek(0, io.SEEK_END)
@@ -285,6 +295,7 @@ class ObjectWriter(io.BufferedIOBase):
             if size < 0:
                 raise ValueError(f"negative size value {size}")
             self._draft.is_changed = True
+            self._record.note_change()
             return self._change(self._draft.truncate, size)
 
     @check_arguments
@@ -292,7 +303,7 @@ class ObjectWriter(io.BufferedIOBase):
         """Set the metadata to store with the object when the file is closed."""
         self._draft.metadata, self._draft.is_changed = dict(metadata), True
 
-    def close(self) -> None:
+    def close(self, *, partial: bool = False) -> None:
         """Close the file and store any written data as the object.
 
         The write is atomic, and durable when this method returns. The file is closed even if storing fails.
@@ -301,19 +312,30 @@ class ObjectWriter(io.BufferedIOBase):
         While an exception from inside the file's own `with` block is being handled, the file is only marked
         as closed. It is then stored at the end of that block, unless the block raises.
 
+        Outside that block, a close during an exception that arose after `open` stores nothing, and raises
+        that exception again with a note. It raises `InvalidRequest` instead of an exception that would look
+        like success, such as `SystemExit(0)`. A close from a finalizer leaves the file unclosed.
+
+        Args:
+            partial: Store what has been written, even during an exception.
+
         Raises:
             InvalidRequest: This is a forked child, and the file belongs to another process.
             PreconditionFailed: Another client changed the object while it was open in mode `a` or `r+`.
                 Nothing was written.
             Unavailable: The timeout expired. The write may or may not have happened.
         """
-        if self._is_collected:  # The destructors of a cycle run in any order.
-            raise InvalidRequest(
-                f"Object {self.name!r} was not written, because its file was garbage-collected before this "
-                "call. Close files in a `with` block instead of in `__del__`."
-            )
-        if self.closed or self._block.try_defer_close():
+        if partial:
+            self._block.is_close_deferred = False
+        elif self.closed or self._record.ignores_close() or self._block.try_defer_close():
             return
+        elif self._draft.is_changed and (error := self._block.find_interruption()) is not None:
+            self.discard()
+            raise_interruption(error, self.name)
+        self._complete()
+
+    def _complete(self) -> None:
+        """Store the file, whose writer has finished."""
         with self._lock:
             if not self.closed:  # Another thread may have closed the file.
                 try:
@@ -324,7 +346,8 @@ class ObjectWriter(io.BufferedIOBase):
 
     def discard(self) -> None:
         """Close the file without storing anything, and delete the parts that it has uploaded."""
-        cancel_call_at_exit(self._report_unclosed)
+        self._record.release()
+        self._block.forget_exceptions()
         self._block.is_close_deferred = False
         try:
             self._fork_guard.detach_if_inherited()
@@ -344,24 +367,30 @@ class ObjectWriter(io.BufferedIOBase):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._block.leave()
-        if error is None:
-            self.close()
-        else:
+        if error is not None:
             self.discard()
+        elif not self.closed and not self._block.try_defer_close():
+            self._complete()
 
     def __del__(self) -> None:
-        if not self.closed or self._block.is_close_deferred:
-            warnings.warn(
-                f"Object {self._draft.name!r} was not written because its file was never closed.",
-                ResourceWarning,
-                source=self,
-                stacklevel=2,
-            )
-            if cancel_call_at_exit(self._report_unclosed):
-                self._report_unclosed()
-            self._is_collected = self._draft.is_changed
-            self._draft.parts = None  # A finalizer must not wait for the store. The parts expire.
+        if self._record.is_pending:
+            drop_unclosed(self)
+        elif not self._draft.file.closed:  # An async close was cancelled, or the file belongs to a parent.
+            self._draft.parts = None
             self.discard()
+
+    def _dealloc_warn(self, source: object) -> None:
+        """Receive the notice that the wrappers of `io` send before their finalizer closes the file."""
+        self._record.is_next_close_implicit = True
+
+    def _store_if_absent(self) -> None:
+        """Store the contents of an unclosed file. Raise FileExistsError if its name is taken."""
+        with self._lock:
+            self._check_intact()
+            if self._draft.continues is not None:
+                raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), self.name)
+            self._draft.mode = replace(self._draft.mode, begins="x")
+            self.info = self._change(self._store, self._draft)
 
     def _store(self, draft: ObjectWriteBuffer) -> ObjectInfo:
         with self._fork_guard.storing():
@@ -383,6 +412,7 @@ class ObjectWriter(io.BufferedIOBase):
     def _fail(self, error: BaseException) -> None:
         """Drop the local contents. The writer stays open, so that `close` reports the error."""
         self._is_changing, self._failure = True, error
+        self._record.objection = _FAILED_WRITE
         with suppress(OSError):
             self._draft.file.close()
 
@@ -405,14 +435,15 @@ class ObjectWriter(io.BufferedIOBase):
         self._check_intact()
 
 
-def _log_unclosed_file(draft: ObjectWriteBuffer, opener: int) -> None:
-    """Log that an unclosed file was not stored, except in a forked child, where the parent owns the file."""
-    if draft.is_changed and process_id() == opener:
-        log.warning(
-            "Object %r was not written because its file was never closed. Use a `with` block or call "
-            "close().",
-            draft.name,
-        )
+def record_of(file: ObjectWriter) -> OpenFileRecord:
+    """Return the record that decides what becomes of the file if it is never closed."""
+    return file._record
+
+
+def drop_unclosed(file: ObjectWriter) -> None:
+    """Settle a file from the finalizer of its last handle, and warn as Python does for a local file."""
+    file._record.drop(file)
+    warnings.warn(f"The file of object {file.name!r} was never closed.", ResourceWarning, stacklevel=3)
 
 
 class TextObjectWriter(io.TextIOWrapper):
@@ -422,10 +453,12 @@ class TextObjectWriter(io.TextIOWrapper):
         """Close the file without storing anything."""
         cast("ObjectWriter", self.buffer).discard()
 
-    def close(self) -> None:
+    def close(self, *, partial: bool = False) -> None:
         """Close the file and store it. See `ObjectWriter.close`."""
-        if self.closed:
-            self.buffer.close()  # This raises if the file was discarded by its destructor.
+        if partial:
+            if not self.closed:
+                self.flush()
+            cast("ObjectWriter", self.buffer).close(partial=True)
         super().close()
 
     def __enter__(self) -> Self:
@@ -444,8 +477,9 @@ class TextObjectWriter(io.TextIOWrapper):
                 self.flush()
 
     def __del__(self) -> None:
-        # Discard first, or the text layer would close and store it.
-        cast("ObjectWriter", self.buffer).__del__()
+        # The buffer has its own finalizer. In a cycle, a wrapper that is finalized later may still write.
+        with suppress(ValueError, OSError, BlockStoreError):  # It is closed, or knows that the write failed.
+            self.reconfigure(write_through=True)
 
 
 @public("blockstore")

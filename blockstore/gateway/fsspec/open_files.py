@@ -16,7 +16,7 @@ from blockstore.config import INLINE_BYTES_MAX
 from blockstore.errors import BlockStoreError, InvalidRequest, PreconditionFailed
 from blockstore.gateway.fsspec.volume_files import FileContent, Info, RawReadFile
 from blockstore.objects.file_mode import parse_mode
-from blockstore.objects.object_file import ObjectWriter
+from blockstore.objects.object_file import ObjectWriter, drop_unclosed, record_of
 from blockstore.objects.part_writer import PartWriter, UploadTarget
 from blockstore.objects.store_writer import StoreWriter
 from blockstore.objects.write_buffer import MEMORY_BYTES, ObjectWriteBuffer
@@ -68,14 +68,23 @@ class SpooledWriteFile(ObjectWriter):
     """A file that stays invisible until it is closed or, in a transaction, until that commits."""
 
     def __init__(
-        self, fs: FileOwner, path: str, mode: str, *, autocommit: bool, target: UploadTarget | None = None
+        self,
+        fs: FileOwner,
+        path: str,
+        mode: str,
+        *,
+        autocommit: bool,
+        target: UploadTarget | None,
+        store: object,
     ) -> None:
         file = cast("BinaryIO", SpooledTemporaryFile(MEMORY_BYTES))  # noqa: SIM115 - `discard` closes it
         draft = ObjectWriteBuffer(path, parse_mode(mode), file)
-        super().__init__(draft, lambda draft: store_draft(fs, draft), target)
+        super().__init__(draft, lambda draft: store_draft(fs, draft), target, store)
         self.fs, self.path, self.mode = fs, path, mode
         self.autocommit = autocommit
         self.is_complete = False
+        if not autocommit:
+            self._record.objection = "its transaction was never committed"
 
     def content(self) -> FileContent:
         """Return the spooled data as a `FileContent`."""
@@ -102,10 +111,15 @@ class SpooledWriteFile(ObjectWriter):
     def closed(self) -> bool:
         return self.is_complete or super().closed
 
-    def close(self) -> None:
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether the file is open, or waits for the end of its `with` block."""
+        return not self.closed or self._block.is_close_deferred
+
+    def _complete(self) -> None:
         """Store the file, or only mark it complete if it belongs to a transaction."""
         if self.autocommit:
-            super().close()
+            super()._complete()
         elif not self.closed:
             try:
                 self._check_intact()
@@ -122,7 +136,7 @@ class SpooledWriteFile(ObjectWriter):
         super().discard()
 
     def write(self, data: Any, /) -> int:
-        if self.closed:
+        if self.is_complete:
             raise ValueError("I/O operation on closed file.")
         return super().write(data)
 
@@ -177,7 +191,7 @@ class BatchTransaction(Transaction):  # type: ignore[misc]  # fsspec has no type
 
     def pending_paths(self) -> set[str]:
         """Return the paths of the transaction's files that are open or complete."""
-        return {file.path for file in self.files if file.is_complete or not file.closed}
+        return {file.path for file in self.files if file.is_complete or file.is_unfinished}
 
     def will_write(self, path: str) -> bool:
         """Return True if the transaction has a pending write to `path`."""
@@ -191,7 +205,7 @@ class BatchTransaction(Transaction):  # type: ignore[misc]  # fsspec has no type
         files = cast("list[SpooledWriteFile]", list(self.files))
         try:
             if commit:
-                if unclosed := [file.path for file in files if not file.closed]:
+                if unclosed := [file.path for file in files if file.is_unfinished]:
                     raise InvalidRequest(
                         f"{unclosed[0]!r} was still open at the end of the transaction, so nothing was "
                         "stored. Close every file inside the transaction."
@@ -221,6 +235,10 @@ class CompressingWriter(StoreWriter):
     def __init__(self, file: Any, compression: str) -> None:
         self._file = file
         super().__init__(compr[compression](file, mode="w"))
+        # A file that waits for a commit stays with its transaction.
+        self._is_handle = isinstance(file, ObjectWriter) and getattr(file, "autocommit", True)
+        if self._is_handle:
+            record_of(file).hand_over(self, self._buffer.close)
 
     @property
     def name(self) -> Any:
@@ -230,15 +248,26 @@ class CompressingWriter(StoreWriter):
     def mode(self) -> Any:
         return self._buffer.mode
 
-    def close(self) -> None:
+    def close(self, *, partial: bool = False) -> None:
         """Finish the compressed stream and close the file, discarding the file on failure."""
+        is_atomic = isinstance(self._file, ObjectWriter)
+        if is_atomic and not partial and not self.closed and record_of(self._file).ignores_close():
+            return
         if not self.closed:
             try:
                 self._buffer.close()
             except BaseException:
                 self._discard_file()
                 raise
+        if is_atomic:
+            self._file.close(partial=partial)
+        else:
             self._file.close()
+
+    def _dealloc_warn(self, source: object) -> None:
+        """Pass on the notice that a wrapper's finalizer is about to close the file."""
+        if isinstance(self._file, ObjectWriter):
+            record_of(self._file).is_next_close_implicit = True
 
     def discard(self) -> None:
         """Close the compressor and discard the underlying file."""
@@ -263,12 +292,17 @@ class CompressingWriter(StoreWriter):
     ) -> None:
         with ExitStack() as stack:
             stack.push(self._file)  # It completes a close that was deferred.
-            if error is None:
-                self.close()
-            else:
+            if error is not None:
                 self.discard()
+            elif isinstance(self._file, ObjectWriter):
+                self._buffer.close()
+            else:
+                self.close()
 
     def __del__(self) -> None:
-        if hasattr(self, "_buffer") and not self.closed:
-            self._buffer.close()
-            self._file.__del__()
+        if not hasattr(self, "_buffer"):
+            return
+        if not isinstance(self._file, ObjectWriter):
+            self.close()
+        elif self._is_handle and record_of(self._file).is_pending:
+            drop_unclosed(self._file)

@@ -62,9 +62,6 @@ def test_file_is_created_atomically(fs, folder, mode, compression):
     with pytest.raises(ZeroDivisionError), fs.open(path, mode, compression=compression) as file:
         fail_in(file, data)
     assert not fs.exists(path)
-    with pytest.warns(ResourceWarning, match="never closed"):
-        fs.open(path, mode, compression=compression).write(data)
-    assert not fs.exists(path)
     with fs.open(path, mode, compression=compression) as file:
         file.write(data)
         assert not fs.exists(path)

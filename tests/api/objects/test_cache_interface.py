@@ -173,31 +173,6 @@ def test_array_of_references_is_refused(blocking: blockstore.Store, tmp_path: Pa
     assert bucket.read_many(["file", "point", "empty"]) == [b"", b"\7", b""]
 
 
-@pytest.mark.filterwarnings("ignore::ResourceWarning")
-@pytest.mark.parametrize("mode", ["w", "wb"])
-def test_close_after_the_file_was_collected_raises(blocking: blockstore.Store, mode: str) -> None:
-    bucket = blocking.create_bucket("results")
-    errors = []
-
-    class Owner:
-        def __del__(self) -> None:
-            try:
-                self.file.close()
-            except InvalidRequest as error:
-                errors.append(error)
-
-    file = bucket.open("last", mode)  # The collector finalizes the older object first.
-    file.write("1" if mode == "w" else b"1")
-    gc.collect()
-    owner = Owner()
-    gc.collect()
-    owner.file, owner.cycle = file, owner
-    del file, owner
-    gc.collect()
-    assert len(errors) == 1
-    assert "last" not in bucket
-
-
 async def test_sizes_can_be_text(store: aio.Store, bucket: aio.Bucket) -> None:
     await bucket.set_quota("1.5G")
     assert (await bucket.usage()).quota_bytes == 3 * GiB // 2

@@ -6,12 +6,8 @@ A local file defines the expected behavior.
 from __future__ import annotations
 
 import csv
-import gc
 import io
 import random
-import re
-import subprocess
-import sys
 import tempfile
 import zipfile
 from pathlib import Path
@@ -192,41 +188,6 @@ async def test_open_returns_public_file_classes(blocking: blockstore.Bucket, tmp
         await bucket.put("x", b"1")
         async with await bucket.open("x") as read:
             assert isinstance(read, aio.ObjectReader)
-
-
-def test_unclosed_file_is_discarded(blocking: blockstore.Bucket) -> None:
-    def forget(mode: Any, data: Any) -> None:
-        blocking.open("a", mode).write(data)
-        gc.collect()
-
-    for mode, data in (("w", "text"), ("wb", b"bytes")):
-        with pytest.warns(ResourceWarning, match="'a'"):
-            forget(mode, data)
-        assert not blocking.exists("a")
-
-
-PROGRAM = """
-import blockstore, os, sys
-bucket = blockstore.open(sys.argv[1]).create_bucket("b")
-print("a,b", file=bucket.open("dropped.csv", "w"))
-with bucket.open("kept.csv", "w") as kept:
-    print("a,b", file=kept)
-unclosed = bucket.open("unclosed.bin", "wb")
-unclosed.write(b"1")
-circle = [bucket.open("circle.csv", "w")]
-circle.append(circle)
-if not (child := os.fork()):
-    sys.exit()
-os.waitpid(child, 0)
-"""
-
-
-def test_discarded_files_are_reported_on_stderr(tmp_path: Path) -> None:
-    """Python hides ResourceWarning by default."""
-    program = [sys.executable, "-W", "ignore", "-c", PROGRAM, tmp_path / "store"]
-    stderr = subprocess.run(program, check=True, capture_output=True, text=True).stderr
-    lost = re.findall(r"^Object '(.*)' was not written", stderr, re.MULTILINE)
-    assert sorted(lost) == ["circle.csv", "dropped.csv", "unclosed.bin"]
 
 
 def test_full_temporary_disk_does_not_create_object(

@@ -1,5 +1,6 @@
 """Whatever code of the program runs, in whichever thread, a call returns or raises (invariant 24)."""
 
+import gzip
 import json
 import subprocess
 import sys
@@ -135,20 +136,26 @@ def test_store_in_the_same_cycle_closes_after_its_file(run_program, tmp_path, co
         assert store.file_tree("files").path("report").read_text() == "text"
 
 
-def test_unclosed_writer_of_a_bucket_is_discarded_with_a_warning(run_program):
-    output = run_program("""
-        Handler(lambda record: print(record.getMessage().partition(" because")[0]))
+@pytest.mark.parametrize("ending", ["store.close()", "wait_until(lambda: len(list(bucket.list())) == 3)"])
+def test_unclosed_writers_of_a_bucket_are_stored_from_the_node(run_program, tmp_path, ending):
+    run_program(f"""
+        import fsspec, io
         gc.disable()
-        with blockstore.open("data") as store:
-            bucket = store.create_bucket("results")
-            cycle = [bucket.open("half", "w")]
-            cycle[0].write("text")
-            cycle.append(cycle)
-            del cycle
-            run_in_node(store, gc.collect)
-            assert not bucket.exists("half")
+        store = blockstore.open("data")
+        bucket = store.create_bucket("results")
+        fs = fsspec.filesystem("blockstore", store="data")
+        cycle = [bucket.open("text", "w"), io.TextIOWrapper(bucket.open("wrapped", "wb"))]
+        dropped = [fs.open("results/gzip", "w", compression="gzip")]
+        [file.write("text") for file in cycle + dropped]
+        cycle.append(cycle)
+        del cycle
+        run_in_node(store, lambda: (gc.collect(), dropped.clear()))
+        wait_until(lambda: bucket.exists("gzip"))
+        {ending}
     """)
-    assert output == "Object 'half' was not written\n"
+    with blockstore.open(tmp_path / "data") as store:
+        bucket = store.bucket("results")
+        assert bucket.get("text") == bucket.get("wrapped") == gzip.decompress(bucket.get("gzip")) == b"text"
 
 
 def test_blocked_finalizer_ends_neither_timeouts_nor_ctrl_c(run_program):

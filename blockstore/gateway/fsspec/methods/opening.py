@@ -8,6 +8,7 @@ from typing import Any
 
 from fsspec.core import get_compression
 
+from blockstore.api.internal import bridge_of
 from blockstore.errors import InvalidRequest
 from blockstore.gateway.fsspec.block_cache import BlockCachedFile
 from blockstore.gateway.fsspec.bucket_files import BucketFiles
@@ -36,7 +37,8 @@ class FileOpenMethods(FileListingMethods):
         """Open a file.
 
         Text mode uses UTF-8 by default, regardless of the locale. In the modes `w` and `x`, the file is
-        stored when it is closed. If the `with` block raises an exception, it is not stored.
+        stored when it is closed. It is not stored if the `with` block raises an exception, or if it is
+        closed during one. A file that is never closed is stored only if its name is free.
         """
         if "b" not in mode:
             text = {key: options.pop(key, None) for key in ("encoding", "errors", "newline")}
@@ -81,9 +83,8 @@ class FileOpenMethods(FileListingMethods):
         if mode in ("wb", "xb"):
             if self._change(path, lambda *_: mode == "xb" and self._is_taken(path)):
                 raise os_error(errno.EEXIST, path)
-            file = SpooledWriteFile(
-                self, path, mode, autocommit=autocommit, target=self._find_upload_target(path)
-            )
+            target, store = self._find_upload_target(path), bridge_of(self._store())
+            file = SpooledWriteFile(self, path, mode, autocommit=autocommit, target=target, store=store)
             file.set_metadata(metadata or {})
             return file
         if not autocommit:
