@@ -21,7 +21,7 @@ import threading
 import weakref
 from collections import deque
 from collections.abc import Callable
-from typing import Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import InvalidRequest
@@ -143,6 +143,8 @@ class OpenFileRecord:
         """Postpone settling. Only a cyclic collection clears the weak reference before the finalizer runs."""
         if self.is_pending and not sys.is_finalizing():  # The last collections call no callbacks.
             self._collection = threading.get_ident(), threading.Event()
+            if not _collected:
+                sys.unraisablehook = _FinalizerErrorHook(sys.unraisablehook)
             _collected.append(self)
             if _end_collection not in gc.callbacks:
                 gc.callbacks.append(_end_collection)
@@ -192,12 +194,16 @@ class OpenFileRecord:
     def _name(self) -> str:
         return self._draft.name
 
+    def _find_owners(self) -> list[object]:
+        """Return the living wrappers whose constructors opened the file."""
+        return [owner for each in self._constructing_wrappers if (owner := each()) is not None]
+
     def _close_wrappers(self, file: _Writer, graph: WrapperGraph | None) -> None:
         """Move the data of the wrappers into the file, as their finalizers would."""
         closes = [] if self._finish is None else [self._finish]
         if graph is not None:
-            owners = [owner for each in self._constructing_wrappers if (owner := each()) is not None]
-            closes[:0] = [each.close for each in graph.find_wrappers([file, *owners]) if each is not file]
+            wrappers = graph.find_wrappers([file, *self._find_owners()])
+            closes[:0] = [wrapper.close for wrapper in wrappers if wrapper is not file]
         for close in closes:
             try:
                 close()
@@ -244,7 +250,22 @@ def _key_of(store: object) -> tuple[int, weakref.ref[object] | None]:
     return os.getpid(), None if store is None else weakref.ref(store)
 
 
+class _FinalizerErrorHook:
+    """The `sys.unraisablehook` during a collection of files. A failed finalizer may have been a wrapper's."""
+
+    def __init__(self, original: Callable[[Any], object]) -> None:
+        self.original = original
+
+    def __call__(self, unraisable: Any) -> None:
+        if not isinstance(unraisable.exc_value, Warning):
+            for record in list(_collected):
+                record.objection = f"a finalizer failed when it was collected ({unraisable.exc_value!r})"
+        self.original(unraisable)
+
+
 def _end_collection(phase: str, _: object) -> None:
+    if isinstance(sys.unraisablehook, _FinalizerErrorHook):
+        sys.unraisablehook = sys.unraisablehook.original
     while phase == "stop" and _collected:
         record = _collected.popleft()
         collection, record._collection = record._collection, None
@@ -256,7 +277,8 @@ def _end_collection(phase: str, _: object) -> None:
 def _settle_all(records: list[OpenFileRecord], error: BaseException | None) -> bool:
     """Settle files whose wrappers may be alive. Return True if any was discarded because of `error`."""
     files = [file for record in records if (file := record._file_ref()) is not None]
-    graph = WrapperGraph(files) if files else None
+    owners = [owner for record in records for owner in record._find_owners()]
+    graph = WrapperGraph(files, owners) if files else None
     return sum(record._settle(graph, error) for record in records) > 0
 
 

@@ -36,13 +36,17 @@ def find_constructing_wrappers() -> list[weakref.ref[Any]]:
 
 
 class WrapperGraph:
-    """The references between all wrappers of the process. Building it takes one pass over the heap."""
+    """The references among some files and their wrappers. Each layer of wrappers takes two heap scans."""
 
-    def __init__(self, files: Sequence[object]) -> None:
-        wrappers = _find_all_wrappers()
-        if any(id(file) not in wrappers for file in files):  # `gc.freeze` hides objects.
-            gc.unfreeze()
-            wrappers = _find_all_wrappers()
+    def __init__(self, files: Sequence[object], owners: Sequence[object]) -> None:
+        """Search from `files` and from `owners`, which are wrappers that are already known."""
+        if gc.get_freeze_count() and set(map(id, files)) - set(map(id, gc.get_referrers(*map(vars, files)))):
+            gc.unfreeze()  # `gc.freeze` has hidden a file, and so it may have hidden the file's wrappers.
+        layer = {id(each): each for each in [*files, *owners]}
+        wrappers = dict(layer)
+        while layer:
+            layer = {id(each): each for each in _find_holders(layer) if id(each) not in wrappers}
+            wrappers |= layer
         self._holders = dict[int, list[Any]]()
         for wrapper in wrappers.values():
             for referent in gc.get_referents(wrapper):
@@ -71,11 +75,14 @@ class WrapperGraph:
         return outer
 
 
-def _find_all_wrappers() -> dict[int, Any]:
-    objects = gc.get_objects()
-    kinds = {id(type(each)): type(each) for each in objects}  # A metaclass can make a class unhashable.
-    wrapper_kinds = {key for key, kind in kinds.items() if _is_wrapper_type(kind)}
-    return {id(each): each for each in objects if id(type(each)) in wrapper_kinds}
+def _find_holders(layer: dict[int, Any]) -> list[Any]:
+    """Return the wrappers that refer to the objects, directly or through their attributes.
+
+    `gc.get_objects` would be simpler, but breaks another thread that is building a tuple.
+    """
+    referrers = gc.get_referrers(*layer.values())
+    referrers += gc.get_referrers(*[each for each in referrers if type(each) is dict])
+    return [each for each in referrers if _is_wrapper_type(type(each))]
 
 
 def _is_wrapper_type(kind: type) -> bool:

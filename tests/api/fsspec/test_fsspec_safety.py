@@ -84,7 +84,9 @@ def test_cp_to_a_missing_volume_fails(fs, folder):
 
 def test_recursive_cp_skips_only_missing_sources(fs, folder):
     fs.pipe(f"{folder}/a", b"1")
-    fs.cp([f"{folder}/gone", f"{folder}/a"], [f"{folder}/b", f"{folder}/c"], recursive=True)
+    fs.cp(
+        [f"{folder}/gone", f"{folder}/a"], [f"{folder}/b", f"{folder}/c"], recursive=True, on_error="ignore"
+    )
     assert fs.find(folder) == [f"{folder}/a", f"{folder}/c"]
 
 

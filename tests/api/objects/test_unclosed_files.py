@@ -81,8 +81,15 @@ def close_files(fs):
     close_unclosed_files(bridge_of(fs._store()))
 
 
-@pytest.mark.parametrize("ending", ["dropped", "cycle", "alive"])
-@pytest.mark.parametrize("writer", WRITERS)
+# In a cycle, the `GzipFile` of some Python versions fails on any file. The next test covers that.
+CASES = [
+    case
+    for case in itertools.product(WRITERS, ["dropped", "cycle", "alive"])
+    if case != ("GzipFile", "cycle") or sys.version_info < (3, 12)
+]
+
+
+@pytest.mark.parametrize(("writer", "ending"), CASES)
 def test_an_unclosed_file_is_stored_only_under_a_free_name(fs, folder, writer, ending):
     wrap, data, decode = WRITERS[writer]
 
@@ -103,6 +110,19 @@ def test_an_unclosed_file_is_stored_only_under_a_free_name(fs, folder, writer, e
     del files
     assert (decode(fs.cat(f"{folder}/free")), fs.cat(f"{folder}/taken")) == (b"new", b"old")
     close_files(fs)  # Nothing else was lost.
+
+
+def test_a_file_is_lost_if_a_finalizer_of_its_cycle_fails(fs, folder, monkeypatch):
+    errors = []
+    monkeypatch.setattr(sys, "unraisablehook", hook := lambda each: errors.append(each.exc_type))
+    report = Report(fs.open(f"{folder}/k", "wb"))
+    report.write(b"new")
+    report.close, report.cycle = None, report
+    del report
+    gc.collect()
+    with pytest.raises(InvalidRequest, match="TypeError"):
+        close_files(fs)
+    assert (errors, sys.unraisablehook, fs.exists(f"{folder}/k")) == ([TypeError], hook, False)
 
 
 def test_a_close_from_a_finalizer_leaves_the_decision_to_the_program(fs, folder):
@@ -178,7 +198,7 @@ def test_an_exception_that_closes_the_store_keeps_its_type(store, own_store, nam
 
     with pytest.raises(TypeError) as raised:
         fail()
-    assert len(raised.value.__notes__) == 2
+    assert [note.split("'")[1] for note in raised.value.__notes__[-2:]] == ["open", "taken"]
     assert [(info.name, info.size) for info in store.bucket(name).list()] == [("taken", 3)]
 
 

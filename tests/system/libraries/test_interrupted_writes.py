@@ -10,19 +10,18 @@ import sys
 import zipfile
 from contextlib import closing
 
-import numpy
-import pandas
-import pyarrow
-import pyarrow.parquet
 import pytest
-import torch
 
 from blockstore.api.internal import bridge_of
 from blockstore.errors import InvalidRequest
 from blockstore.objects.unclosed_files import close_unclosed_files
-from tests.support.fsspec.fixtures import folder, fs, location, store, volume
 
-__all__ = ["folder", "fs", "location", "store", "volume"]
+WANTED = "`make programs` installs it"
+numpy = pytest.importorskip("numpy", reason=WANTED)
+pandas = pytest.importorskip("pandas", reason=WANTED)
+pyarrow = pytest.importorskip("pyarrow", reason=WANTED)
+pytest.importorskip("pyarrow.parquet", reason=WANTED)
+torch = pytest.importorskip("torch", reason=WANTED)
 
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")
 
