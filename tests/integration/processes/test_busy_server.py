@@ -56,9 +56,10 @@ def test_open_waits_for_a_busy_server(directory, monkeypatch, n_prompt, read):
         connections.append(None)
         return authorize(*arguments)
 
+    monkeypatch.setattr(EmbeddedBackend, "_authorize", authorize_slowly)
     with blockstore.open(directory):
-        monkeypatch.setattr(EmbeddedBackend, "_authorize", authorize_slowly)
         assert read(directory) == b"1"
+    assert len(connections) > n_prompt
 
 
 def test_open_waits_for_a_closing_server(directory, monkeypatch):
