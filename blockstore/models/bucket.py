@@ -74,7 +74,7 @@ def key_of(name: str) -> bytes:
         ) from None
     except AttributeError:
         raise InvalidRequest(f"An object name must be a str, not {type(name).__name__}.") from None
-    if 0 < len(key) <= OBJECT_NAME_BYTES_MAX and b"\0" not in key:
+    if key and len(key) <= OBJECT_NAME_BYTES_MAX and b"\0" not in key:
         return key
     if not key:
         raise InvalidRequest("An object name must not be empty.")
