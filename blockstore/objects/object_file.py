@@ -260,8 +260,8 @@ class ObjectWriter(io.BufferedIOBase):
             self._record.objection = _FAILED_WRITE
             raise
         with self._lock:
-            self._record.note_change()
             self._check_intact()
+            self._record.note_change()
             if draft.mode.begins == "a":
                 draft.file.seek(0, io.SEEK_END)
             draft.is_changed = True

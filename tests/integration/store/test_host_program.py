@@ -18,13 +18,13 @@ from blockstore.runtime.disk.directory_lock import is_holder_starting
 from tests.support.waiting import LIMIT_SECONDS
 
 
-def run_program(directory, source):
-    """Run a program that must succeed, and return its standard error."""
+def run_program(directory, source, code=0):
+    """Run a program that must exit with `code`, and return its standard error."""
     command = [sys.executable, "-c", dedent(source)]
     result = subprocess.run(
         command, cwd=directory, capture_output=True, text=True, timeout=LIMIT_SECONDS, check=False
     )
-    assert result.returncode == 0, result.stderr
+    assert result.returncode == code, result.stderr
     return result.stderr
 
 
@@ -96,8 +96,8 @@ def test_data_that_is_lost_at_exit_is_reported_once(tmp_path):
         files = bucket.open("new", "w"), bucket.open("old", "a"), io.TextIOWrapper(tree.open("wrapped", "wb"))
         for file in files:
             file.write("text")
-    """)  # fmt: skip
-    assert [errors.count(repr(name)) for name in ("new", "old", "wrapped")] == [1, 1, 1], errors
+    """, code=120)  # fmt: skip
+    assert [errors.count(repr(name)) for name in ("new", "old", "wrapped")] == [0, 1, 1], errors
 
 
 def test_store_in_a_temporary_directory_exits_silently(tmp_path):
