@@ -13,9 +13,10 @@ PRELUDE = """
 import ctypes, faulthandler, os, signal, sys, time, blockstore
 from blockstore.errors import InvalidRequest
 
-def fork():
+def fork(last_step=bool):
     sys.setswitchinterval(1000)  # No other thread may be asking for the interpreter's lock.
     time.sleep(0.01)
+    last_step()
     child = ctypes.PyDLL(None).fork()
     sys.setswitchinterval(0.005)
     if not child:
@@ -69,7 +70,7 @@ def test_children_share_no_session_or_key_with_their_parent(cluster):
 
 @pytest.mark.parametrize(
     "action",
-    ["pass", "file.discard()", "del file", "with suppress(InvalidRequest): file.write(bytes(2**20))"],
+    ["pass", "file.discard()", "del file", "write_and_discard()"],
 )
 def test_child_leaves_a_temporary_file_to_its_parent(cluster, action):
     source = f"""
@@ -79,6 +80,12 @@ def test_child_leaves_a_temporary_file_to_its_parent(cluster, action):
         file = bucket.open("large", "w+b")
         file.write(bytes(17 * 2**20))
         file.write(b"buffered")
+
+        def write_and_discard():
+            with suppress(InvalidRequest):
+                file.write(bytes(2**20))
+            file.discard()
+
         if not (child := fork()):
             {action}
             sys.exit()
@@ -93,6 +100,7 @@ EMBEDDED = """
     import pickle, trio, blockstore.aio
     store = blockstore.open(sys.argv[1])
     bucket = store.bucket("b")
+    bucket.put("x", b"old")  # Only a volume whose takeover is complete admits direct reads.
     assert [bucket.get("x") for _ in range(3)] == [b"old"] * 3
 
     async def open_async():
@@ -108,8 +116,7 @@ EMBEDDED = """
         lambda: trio.run(open_async),
         None,
     ):
-        bucket.get("x")
-        if not (child := fork()):
+        if not (child := fork(lambda: [bucket.get("x") for _ in range(3)])):  # This admits direct reads.
             if call:
                 check_refused(call)
                 check_refused(call)
