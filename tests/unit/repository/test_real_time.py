@@ -24,6 +24,7 @@ ALLOWED_SLEEPS = {
     "mirroring/test_slow_link.py": (1, "stalls a link for longer than one attempt"),
     "nbd/test_gateway.py": (1, "makes a write outlast the stop of its gateway"),
     "nbd/test_pauses.py": (1, "sets the length of an outage"),
+    "processes/test_busy_server.py": (4, "makes a server slower than the default timeout, and throttles one"),
     "processes/test_daemon_bad_input.py": (1, "trickles a frame"),
     "processes/test_graceful_shutdown.py": (1, "freezes a daemon for longer than its lease"),
     "processes/test_sharing.py": (3, "makes a server or client slower than a timeout"),
@@ -33,6 +34,7 @@ ALLOWED_SLEEPS = {
     "transports/test_bus_reset.py": (5, "times a partition against libzmq's heartbeats"),
     "transports/test_caller.py": (2, "blocks an event loop beyond a deadline"),
     "transports/test_rpc_bad_input.py": (5, "trickles bytes and pauses a server"),
+    "transports/test_stuck_connections.py": (1, "limits the rate of a link"),
     "volume/test_checkpoints_under_load.py": (1, "widens the races of a checkpoint"),
     "volume/test_owner_lifecycle.py": (1, "slows down a disk"),
     # The test shows that something does not happen.
@@ -43,6 +45,7 @@ ALLOWED_SLEEPS = {
     "chunk/fake_nodes.py": (1, "implements a clock for tests that run in virtual time"),
     "containers/__main__.py": (1, "retries a cleanup that may give up"),
     "mounts/test_credentials.py": (1, "outlasts the usage that a mount has cached"),
+    "processes/test_c_forks.py": (1, "yields the interpreter's lock to the other threads before a fork"),
     "processes/test_clones.py": (1, "paces a background writer"),
     "processes/test_many_clients.py": (1, "lets connections become idle before it reads a node's memory"),
     "trees/test_read_cache.py": (4, "a daemon grants read leases only after an idle period"),
