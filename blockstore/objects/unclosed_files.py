@@ -25,17 +25,21 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import InvalidRequest
-from blockstore.objects.program_exit import (
+from blockstore.objects.with_block import WithBlock
+from blockstore.objects.write_buffer import ObjectWriteBuffer
+from blockstore.runtime.machine.exit_hooks import call_at_exit
+from blockstore.runtime.machine.file_wrappers import (
+    WrapperGraph,
+    find_constructing_wrappers,
+    is_called_by_finalizer,
+)
+from blockstore.runtime.machine.program_exit import (
     call_at_worker_exit,
     exit_immediately,
     fail_exit,
     find_fatal_exception,
     is_failure,
 )
-from blockstore.objects.with_block import WithBlock
-from blockstore.objects.wrappers import WrapperGraph, find_constructing_wrappers, is_called_by_finalizer
-from blockstore.objects.write_buffer import ObjectWriteBuffer
-from blockstore.runtime.machine.exit_hooks import call_at_exit
 from blockstore.runtime.machine.reentrancy import try_defer_close
 
 log = logging.getLogger("blockstore.api")

@@ -8,7 +8,7 @@ from types import TracebackType
 from typing import NoReturn
 
 from blockstore.errors import InvalidRequest
-from blockstore.objects.program_exit import find_fatal_exception, is_failure
+from blockstore.runtime.machine.program_exit import find_fatal_exception, is_failure
 
 
 class WithBlock:
