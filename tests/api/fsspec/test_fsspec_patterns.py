@@ -74,7 +74,7 @@ def test_brackets_alone_are_literal(fs, folder, tmp_path, name, recursive):
         with pytest.raises(FileNotFoundError):
             call()
     mapper = fsspec.FSMap(folder, fs)  # `fsspec.get_mapper` returns this class.
-    assert mapper.pop(name, None) is None
+    assert mapper.pop(name, b"missing") == b"missing"
     with pytest.raises(KeyError):
         del mapper[name]
     fsspec.FSMap(path, fs).clear()
