@@ -18,9 +18,9 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from blockstore.codec.decode_errors import MALFORMED
 from blockstore.codec.files.backup_file import FORMAT_VERSION
-from blockstore.codec.text_file import UTF_16_MARKS, decode_text_file
 from blockstore.errors import Corrupt, InvalidRequest, UnknownFormat
 from blockstore.ids import MiB
+from blockstore.text_file import UTF_16_MARKS, decode_text_file
 
 SALT_BYTES = 16
 RECOVERY_BYTES = 20

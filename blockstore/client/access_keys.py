@@ -27,12 +27,12 @@ from blockstore.codec.messages import (
     FetchView,
     View,
 )
-from blockstore.codec.text_file import decode_text_file
 from blockstore.codec.wire.general_messages import Request, check_fields, check_response
 from blockstore.errors import BlockStoreError, DeadlineExceeded, InvalidRequest, NotFound, Unavailable
 from blockstore.public import public
 from blockstore.runtime.interfaces import Address
 from blockstore.runtime.pickle_defaults import fill_missing_pickle_fields
+from blockstore.text_file import decode_text_file
 
 A = TypeVar("A")
 

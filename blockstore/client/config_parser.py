@@ -9,7 +9,7 @@ import re
 import tomllib
 from difflib import get_close_matches
 
-from blockstore.codec.text_file import decode_text_file
+from blockstore.text_file import decode_text_file
 
 KEYS = ("store", "credentials")
 

@@ -35,10 +35,10 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from blockstore.codec.text_file import decode_text_file
 from blockstore.errors import InvalidRequest, PermissionDenied
 from blockstore.runtime.disk.secret_file import read_secret_file, write_secret_file
 from blockstore.runtime.net.tls import fingerprint_of
+from blockstore.text_file import decode_text_file
 
 IdentityKind = Literal["node", "client"]
 

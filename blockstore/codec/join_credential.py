@@ -12,9 +12,9 @@ import textwrap
 from dataclasses import dataclass
 
 from blockstore.codec.credential import Authority, Bundle, issue, parse_bundle
-from blockstore.codec.text_file import decode_text_file
 from blockstore.errors import InvalidRequest
 from blockstore.runtime.disk.secret_file import read_secret_file, write_secret_file
+from blockstore.text_file import decode_text_file
 
 _BEGIN, _END = "-----BEGIN BLOCKSTORE NODE-----", "-----END BLOCKSTORE NODE-----"
 _BLOCK = re.compile(f"{_BEGIN}([^-]*){_END}")

@@ -12,7 +12,7 @@ import os
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from blockstore.codec.text_file import NOT_MARKED, WIDE_MARKS, decode_text_file
+from blockstore.text_file import NOT_MARKED, WIDE_MARKS, decode_text_file
 
 _BYTE_ORDER_MARK = "\ufeff"
 _DOS_END_OF_FILE = "\x1a"

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Final
 
 import blockstore
-from blockstore.codec.text_file import decode_text_file
 from blockstore.daemon.setup.node_directory import sync_directory
 from blockstore.errors import InvalidRequest, NotFound, of_path
 from blockstore.portability import SYSTEM_NAMES
+from blockstore.text_file import decode_text_file
 from blockstore_cli.output import print_notice
 
 STORE: Final = "store"

@@ -304,7 +304,7 @@ def _rule() -> FuzzTarget:
         rule = parse_rule(_text(data))
         return rule, rule.matches("2026/a/" + 40 * "a" + ".jpg", is_folder=False)
 
-    return FuzzTarget(decode, [b"- *.tmp", b"+ /a/**/[!b-d]?\\*", b"- **/cache/", b"- a***"], tokens=TEXT)
+    return FuzzTarget(decode, [b"- *.tmp", b"+ /a/**/[!b-d]?[*]", b"- **/cache/", b"- a***"], tokens=TEXT)
 
 
 def _mtime() -> FuzzTarget:

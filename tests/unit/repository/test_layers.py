@@ -17,7 +17,7 @@ from tests.support.sources import COMMAND, LIBRARY, assert_no_offenders, outline
 LAYERS = (
     "errors", "error_codes", "ids", "config", "version", "metrics", "bounded_cache", "hidden_names",
     "compat", "public",
-    "backoff", "formatting", "arguments", "portability",
+    "backoff", "formatting", "arguments", "portability", "text_file",
     "schedules",
     "runtime", "runtime.machine", "runtime.loop", "runtime.disk", "runtime.net", "runtime.http",
     "codec", "codec.files",
@@ -154,6 +154,7 @@ COMMAND_IMPORTS = {
     "config",
     "formatting",
     "portability",
+    "text_file",
     "daemon",
     "schedules",
     *("admin", "devices", "expiry", "mirroring", "objects", "sync", "trees"),

@@ -22,6 +22,7 @@ ALLOWED_SLEEPS = {
     "backup/test_kills.py": (1, "kills a command at a random time"),
     "long/test_paused_owner.py": (1, "freezes an owner until a failover is possible"),
     "mirroring/test_slow_link.py": (1, "stalls a link for longer than one attempt"),
+    "mounts/test_racing_readers.py": (1, "changes a file at a random time during a read"),
     "nbd/test_gateway.py": (1, "makes a write outlast the stop of its gateway"),
     "nbd/test_pauses.py": (1, "sets the length of an outage"),
     "processes/test_busy_server.py": (4, "makes a server slower than the default timeout, and throttles one"),
