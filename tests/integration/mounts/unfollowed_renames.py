@@ -6,7 +6,7 @@ from blockstore.gateway.fuse.background import RenamedFiles
 from blockstore_cli import main
 
 
-async def find_nothing(renamed: RenamedFiles, nodes, changes) -> bool:
+async def find_nothing(renamed: RenamedFiles, nodes, changes, since) -> bool:
     return False
 
 
