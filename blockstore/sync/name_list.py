@@ -74,10 +74,10 @@ def _looks_like_wide_text(names: Sequence[str]) -> bool:
 
 def _clean(line: str) -> str:
     """Strip whitespace and enclosing quotes, and turn backslashes into slashes."""
-    return strip_quotes(line.strip()).replace("\\", "/")
+    return _strip_quotes(line.strip()).replace("\\", "/")
 
 
-def strip_quotes(line: str) -> str:
+def _strip_quotes(line: str) -> str:
     """Return the line without enclosing double quotes."""
     return line[1:-1] if len(line) > 2 and line[0] == line[-1] == '"' else line
 

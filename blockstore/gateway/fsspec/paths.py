@@ -176,17 +176,31 @@ def _list_recursively(fs: PathSource, path: str, maxdepth: int | None) -> dict[s
 
 
 def pair_paths(
-    fs: PathSource, source: Any, target: Any, *, is_directory: bool, recursive: bool, maxdepth: int | None
+    fs: PathSource,
+    source: Any,
+    target: Any,
+    *,
+    is_directory: bool,
+    recursive: bool,
+    maxdepth: int | None,
+    missing_ok: bool = False,
 ) -> PathPairing:
     """Return the target of every file and directory that `source` expands to.
 
     `fs` is the file system of the sources. `target` is one path, or a list with a path for every source.
     `is_directory` means that the target is an existing directory or was written with a final slash.
+
+    Raises:
+        FileNotFoundError: A recursive source is missing. With `missing_ok`, only if all of them are.
     """
     source_is_single = is_single(source)
     has_pattern = source_is_single and is_pattern(fs, fs.strip_protocol(source))
     is_literal = source_is_single and not has_pattern
     entries = expand(fs, source, recursive=recursive, maxdepth=maxdepth, literal=is_literal)
+    if recursive and not source_is_single and not missing_ok:
+        for name in map(fs.strip_protocol, source):
+            if name not in entries and not is_pattern(fs, name):
+                raise not_found_error(name)
     sources = list(entries)
     if source_is_single and (not recursive or maxdepth is not None):
         sources = [path for path in sources if entries[path].get("type") == "file" or not fs.isdir(path)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -11,7 +12,7 @@ import click
 
 from blockstore.errors import InvalidRequest, of_path
 from blockstore.sync.filter_rules import PathFilter, parse_rule
-from blockstore.sync.name_list import NameList, decode_lines, parse_name_list, strip_quotes
+from blockstore.sync.name_list import NameList, decode_lines, parse_name_list
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
@@ -110,6 +111,16 @@ def parse_filter_options(
     return FilterOptions(rules, None if files_from is None else _read_names(files_from))
 
 
+def _list_spellings(line: str) -> list[str]:
+    """Return the line, and what it means without padding, quotes and a comment.
+
+    All of these are legal in a name, but a pattern that does not match lets its files be uploaded or deleted.
+    """
+    texts = line.strip(), re.split(r"\s+#\s", line.strip())[0]
+    unquoted = (re.sub("^[\"'\u2018\u201c](.+)[\"'\u2019\u201d]$", r"\1", text) for text in texts)
+    return list(dict.fromkeys((line, *texts, *unquoted)))
+
+
 def _read_rules(source: str) -> list[str]:
     """Return the rules in a pattern file. As in rsync, a line may start with `+ ` or `- `."""
     content = _read_bytes(source)
@@ -126,9 +137,7 @@ def _read_rules(source: str) -> list[str]:
                 f"Line {number} of {source} is '!', which is rsync's rule for clearing all earlier "
                 "patterns. That rule is not supported. Remove the line."
             )
-        # Editors and Windows tools add padding and quotes, which are also legal in a name. Match each
-        # spelling, because a pattern that does not match lets its files be uploaded or deleted.
-        for spelling in dict.fromkeys((line, line.strip(), strip_quotes(line.strip()))):
+        for spelling in _list_spellings(line):
             rule = spelling if spelling.startswith(("+ ", "- ")) else f"- {spelling}"
             try:
                 parse_rule(rule)

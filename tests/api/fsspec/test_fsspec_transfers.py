@@ -122,3 +122,16 @@ def test_get_decompresses(fs, folder, tmp_path):
     fs.pipe(files)
     fs.get(list(files), f"{tmp_path}/", compression="gzip")
     assert read_local(tmp_path) == {"a": b"a", "b": b"b"}
+
+
+def test_recursive_transfers_raise_for_a_missing_source(fs, folder, tmp_path):
+    (tmp_path / "a").write_bytes(b"a")
+    fs.pipe(f"{folder}/a", b"a")
+    remote, local = ([f"{root}/a", f"{root}/missing"] for root in (folder, tmp_path))
+    with pytest.raises(FileNotFoundError, match="missing"):
+        fs.put(local, f"{folder}/up/", recursive=True)
+    with pytest.raises(FileNotFoundError, match="missing"):
+        fs.get(remote, f"{tmp_path}/down/", recursive=True)
+    with pytest.raises(FileNotFoundError, match="missing"):
+        fs.cat(remote, recursive=True)
+    assert list(fs.cat(remote, recursive=True, on_error="omit").values()) == [b"a"]

@@ -64,6 +64,7 @@ FILTERED = {"a.txt", "#notes", "old.tmp", "café/old"}
         pytest.param("*.tmp \n\t/café/\n".encode(), id="padded"),
         pytest.param("*.tmp\n/cafe\u0301/\n".encode(), id="decomposed"),
         pytest.param('"*.tmp"\n./café\n'.encode(), id="quoted-and-relative"),
+        pytest.param("'*.tmp'  # scratch\n\u201c/café/\u201d\n".encode(), id="commented-and-curly"),
         pytest.param("+ a.txt\n- *.tmp\n- /café/\n- a.*\n".encode(), id="rsync-prefixes"),
     ],
 )

@@ -23,7 +23,7 @@ from blockstore.gateway.fsspec.paths import (
     split_pattern,
 )
 from blockstore.gateway.fsspec.versions import refuse_version
-from blockstore.gateway.fsspec.volume_files import FileContent, VolumeFiles, not_found_error, os_error
+from blockstore.gateway.fsspec.volume_files import FileContent, VolumeFiles, os_error
 
 
 class FileCopyMethods(FileWriteMethods):
@@ -60,11 +60,7 @@ class FileCopyMethods(FileWriteMethods):
                 self._paths, path1, targets, recursive=recursive, maxdepth=maxdepth, missing_ok=skips_missing
             )
         else:
-            pairing = self._pair(self._paths, path1, path2, recursive, maxdepth)
-            if recursive and not skips_missing and not is_single(path1):
-                for source in self._strip_protocol(list(path1)):
-                    if source not in pairing.sources and not is_pattern(self._paths, source):
-                        raise not_found_error(source)
+            pairing = self._pair(self._paths, path1, path2, recursive, maxdepth, missing_ok=skips_missing)
         self._refuse_pending([pair.target for pair in pairing.pairs], literal=True)
         for source, target in self._order_copies(pairing):
             try:

@@ -67,7 +67,8 @@ class FileReadMethods(FileListingMethods):
             return self.cat_file(path, **options)
         paths = list(expand(self._paths, path))
         if recursive:
-            paths = sorted({file for name in paths for file in self.find(name)})
+            found = (self.find(name) or ([] if self.exists(name) else [name]) for name in paths)
+            paths = sorted({file for files in found for file in files})  # A missing name fails below.
         elif isinstance(path, str) and paths == [self._strip_protocol(path)]:
             return self.cat_file(path, **options)
         start, end = options.get("start"), options.get("end")

@@ -165,13 +165,26 @@ class FileWriteMethods(FileOpenMethods):
         return bool(info["type"] == "directory" and info.get("stored", True))
 
     def _pair(
-        self, fs: PathSource, source: Any, target: Any, recursive: bool, maxdepth: int | None
+        self,
+        fs: PathSource,
+        source: Any,
+        target: Any,
+        recursive: bool,
+        maxdepth: int | None,
+        *,
+        missing_ok: bool = False,
     ) -> PathPairing:
         """Pair sources in `fs` with targets in this file system."""
         is_directory = is_single(target) and self._is_target_directory(target)
         target = self._strip_protocol(target if is_single(target) else list(target))
         return pair_paths(
-            fs, source, target, is_directory=is_directory, recursive=recursive, maxdepth=maxdepth
+            fs,
+            source,
+            target,
+            is_directory=is_directory,
+            recursive=recursive,
+            maxdepth=maxdepth,
+            missing_ok=missing_ok,
         )
 
     def mkdir(self, path: str, create_parents: bool = True, **options: Any) -> None:
