@@ -92,6 +92,7 @@ nav:
       - operating/quotas.md
       - operating/schedules.md
       - operating/backup.md
+      - operating/backup-snapshots.md
       - operating/backup-locks.md
       - operating/archives.md
       - operating/disaster-recovery.md

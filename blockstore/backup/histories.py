@@ -28,6 +28,8 @@ from blockstore.formatting import format_datetime
 
 T = TypeVar("T")
 
+SNAPSHOT_SUFFIX = "-snapshot"
+
 EARLY = "early"
 """The name by which users select versions that have no cluster ID."""
 
@@ -243,6 +245,11 @@ def predecessors_after(
     return tuple(
         {**predecessors, **{entry: PredecessorCluster(entry, number, taken) for entry in clusters}}.values()
     )
+
+
+def is_snapshot_path(path: str) -> bool:
+    """Return True if the version, or the hold, at this path is that of a stored snapshot."""
+    return SNAPSHOT_SUFFIX in path
 
 
 def folder_of(path: str) -> str:

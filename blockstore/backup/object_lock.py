@@ -238,7 +238,7 @@ class _LockExtension:
         for file in backups:
             start = self._now if file.path in renewed else min(self._now, self._written_at(file.path))
             if start + self._period > self._now:
-                for member in (file, *self._read_backups(filter(None, [file.version.companion]))):
+                for member in (file, *self._read_backups(file.version.dependents)):
                     yield member, start + self._period
 
     def _read_backups(self, paths: Iterable[str]) -> Iterator[VersionFile]:

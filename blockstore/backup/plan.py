@@ -44,14 +44,17 @@ def make_plan(
     from_scratch: bool = False,
     at: SnapshotRecord | None = None,
     resumes: bool = False,
+    relatives: Sequence[VersionFile] = (),
 ) -> BackupPlan:
     """Plan a run, taking a new snapshot unless `at` is passed or an interrupted run can be resumed.
 
     A run from scratch ignores all earlier versions. With `resumes`, an interrupted run of `at` is resumed.
+    `relatives` are this volume's versions under other names. The base is the nearest state with a diff.
     """
     view = volume.view
     prefix = _snapshot_prefix(repository)
-    snapshots = {entry.name: entry for entry in volume.snapshots() if entry.name.startswith(prefix)}
+    existing = {entry.name: entry for entry in volume.snapshots()}
+    snapshots = {name: entry for name, entry in existing.items() if name.startswith(prefix)}
 
     def snapshot_of(found: VersionFile | None) -> SnapshotRecord | None:
         """Return the version's snapshot if this volume still has it."""
@@ -59,7 +62,7 @@ def make_plan(
             return None
         if found.version.cluster not in ("", volume.cluster):
             return None
-        record = snapshots.get(found.version.snapshot)
+        record = (existing if found.version.is_snapshot else snapshots).get(found.version.snapshot)
         taken = found.version.sequence, found.version.taken
         return record if record is not None and (record.sequence, record.created) == taken else None
 
@@ -75,12 +78,14 @@ def make_plan(
     )
     marked = repository.dropped_versions(mark, marked_at)
     _, dead, _ = repository.marked_files()
-    found = [
-        entry
-        for entry in of_name
-        if not from_scratch and entry.path not in marked and not _is_dead(entry, dead)
-    ]
+    found, related = (
+        [file for file in files if not from_scratch and file.path not in marked and not _is_dead(file, dead)]
+        for files in (of_name, relatives)
+    )
     base = choose_base(found, volume.cluster, follows)
+    related += [file for file in found if file.version.is_snapshot and file.version.until is None]
+    candidates = [file for file in (base, *related) if file and file.version.exact and snapshot_of(file)]
+    base = _choose_nearest(candidates, at) or base
     begun_from = "" if base is None else base.path
     parts = [
         entry for entry in partial_versions(found) if snapshot_of(entry) and entry.version.base == begun_from
@@ -111,6 +116,12 @@ def make_plan(
     return BackupPlan(
         taken, since, base, part, left, unread, stale, notes, number, *ahead, follows, exact, trusts_base
     )
+
+
+def _choose_nearest(candidates: Sequence[VersionFile], at: SnapshotRecord | None) -> VersionFile | None:
+    """Return the first of the versions whose state is nearest to `at`, or to the present."""
+    target = max((file.version.sequence for file in candidates), default=0) if at is None else at.sequence
+    return min(candidates, key=lambda file: abs(file.version.sequence - target), default=None)
 
 
 def _is_dead(found: VersionFile, dead: Set[str]) -> bool:

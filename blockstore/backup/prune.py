@@ -31,6 +31,9 @@ long it was suspended:
       This release rechecks that its mark is the latest. Release 199d93c does not, so its prunes must not be
       suspended for a year.
 
+**Damage.** The newest intact version of a volume is never dropped in favor of a newer, damaged one. Both
+prunes check that, because the damage may occur between them.
+
 **A full disk** may have no space for a mark. The versions that mark N dropped are then deleted first. All
 files that only they need have been dead since N, so no run builds on them.
 
@@ -43,10 +46,16 @@ import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import dropwhile
 
 from blockstore.backup.dedup import compact_index
-from blockstore.backup.histories import VersionFile, folder_of, group_histories
-from blockstore.backup.object_history.companions import find_needed_companions, find_unneeded_companions
+from blockstore.backup.histories import VersionFile, folder_of, group_histories, is_snapshot_path
+from blockstore.backup.integrity import IntegrityCheck
+from blockstore.backup.object_history.companions import (
+    find_needed_companions,
+    find_unneeded_companions,
+    without_companions,
+)
 from blockstore.backup.object_lock import list_old_lock_files
 from blockstore.backup.plan import RUN_SECONDS_MAX
 from blockstore.backup.repository import MARKS_KEPT, Repository, order_of_set, path_of
@@ -106,6 +115,7 @@ class PruneResult:
     freed_bytes: int
     is_versioned: bool = False  # the repository is in a bucket that keeps deleted files
     retained_bytes: int = 0  # deleted by this prune, but kept as noncurrent versions
+    spared: Sequence[VersionFile] = ()  # not dropped, because each is its volume's newest intact version
 
 
 def prune(
@@ -165,6 +175,12 @@ def prune(
         for name in obsolete:
             files.delete(name)
         versions = [file for file in versions if file.path not in obsolete]
+    marked_before = () if previous is None or now else previous.dropped
+    spared = find_last_intact(repository, versions, {*dropped, *marked_before})
+    spared_paths = {file.path for file in spared}
+    dropped = [path for path in dropped if path not in spared_paths]
+    if previous is not None:
+        previous = PruneMark(tuple(sorted(set(previous.dropped) - spared_paths)), previous.dead)
     dropped, previous = _follow_backups(repository, versions, dropped, previous, clock, is_immediate=now)
     companions = {folder_of(file.path) for file in versions if file.version.companion_of}
 
@@ -177,7 +193,9 @@ def prune(
     decision = decide_prune(previous, existing, needed, dropped)
     marked = sum(existing[name].size for name in decision.mark.dead)
     if dry_run:
-        return PruneResult(tuple(visible(decision.mark.dropped)), (), marked, 0, keeps_deleted(files))
+        return PruneResult(
+            tuple(visible(decision.mark.dropped)), (), marked, 0, keeps_deleted(files), 0, spared
+        )
     # A backup goes before its companion, whose hold an earlier release may have left behind.
     decision = replace(
         decision, versions=sorted(decision.versions, key=lambda path: folder_of(path) in companions)
@@ -214,7 +232,23 @@ def prune(
         sum(existing[name].size for name in fetch_retained(files, decision.files)) if is_versioned else 0
     )
     names = tuple(visible(decision.mark.dropped)), visible(decision.versions)
-    return PruneResult(*names, marked - freed, freed - retained, is_versioned, retained)
+    return PruneResult(*names, marked - freed, freed - retained, is_versioned, retained, spared)
+
+
+def find_last_intact(
+    repository: Repository, versions: Sequence[VersionFile], dropped: Set[str]
+) -> list[VersionFile]:
+    """Return the dropped versions that must stay, because all newer ones that remain are damaged."""
+    check: IntegrityCheck | None = None
+    spared: list[VersionFile] = []
+    for history in group_histories(without_companions(versions)):
+        candidates = list(dropwhile(lambda file: file.path in dropped, reversed(history.versions)))
+        if any(file.path in dropped for file in candidates):
+            check = check or IntegrityCheck(repository)
+            newest = next((file for file in candidates if check.is_intact(file.path)), None)
+            if newest is not None and newest.path in dropped:
+                spared.append(newest)
+    return spared
 
 
 def _follow_backups(
@@ -236,12 +270,25 @@ def _follow_backups(
     # If the file of a held backup is lost, its companion is the last copy.
     unneeded = find_unneeded_companions(versions, all_dropped, recent | repository.held())
     needed = find_needed_companions(versions, all_dropped).intersection(file.path for file in versions)
+    # A snapshot whose listing is damaged blocks every prune, so it can be dropped alone.
+    lost = {
+        path for path in needed & all_dropped if is_snapshot_path(path) and _lacks_listing(repository, path)
+    }
+    needed -= lost
     if previous is not None:
         remaining = find_needed_companions(versions, set(previous.dropped)).intersection(
-            file.path for file in versions
+            file.path for file in versions if file.path not in lost
         )
         previous = PruneMark(tuple(path for path in previous.dropped if path not in remaining), previous.dead)
     return sorted({*dropped, *unneeded} - needed), previous
+
+
+def _lacks_listing(repository: Repository, path: str) -> bool:
+    try:
+        _read_needed_files(repository, [VersionFile(path, repository.read_version(path))], ())
+    except (Corrupt, NotFound, UnknownFormat):
+        return True
+    return False
 
 
 def _put_mark(repository: Repository, number: int, decision: PruneDecision) -> bool:
@@ -252,7 +299,7 @@ def _put_mark(repository: Repository, number: int, decision: PruneDecision) -> b
         if not decision.versions or repository.latest_mark()[0] >= number:
             raise
     for version in decision.versions:
-        repository.files.delete(version)
+        repository.delete_version(version)
     return repository.put_mark(number, decision.mark)
 
 
@@ -335,7 +382,7 @@ def _delete(
 ) -> int:
     """Delete the pruned versions, then the unused files, and return the bytes those files held."""
     for version in decision.versions:
-        repository.files.delete(version)
+        repository.delete_version(version)
     freed = 0
     for name in decision.files:
         repository.files.delete(name)
@@ -349,7 +396,13 @@ def _retire_sparse_packs(repository: Repository, versions: Sequence[VersionFile]
     alive: dict[PackRef, int] = {}
     seen = set[tuple[PackRef, int]]()
     packs_of: dict[str, set[PackRef]] = {}
-    for file in [history.newest for history in group_histories(versions)]:
+    snapshots = [file for file in versions if file.version.is_snapshot]
+    pinned = set[str]().union(
+        *_read_needed_files(repository, snapshots, ()).values()
+    )  # A move frees nothing.
+    for file in [
+        history.newest for history in group_histories(versions) if not history.newest.version.is_snapshot
+    ]:
         listings = [repository.listing(ref) for ref in file.version.listings]
         packs = packs_of.setdefault(file.version.name, set())
         packs.update(pack for listing in listings for pack in listing.directory.packs)  # even shadowed ones
@@ -360,6 +413,8 @@ def _retire_sparse_packs(repository: Repository, versions: Sequence[VersionFile]
                     seen.add((location.pack, location.offset))
                     alive[location.pack] = alive.get(location.pack, 0) + location.stored
     for name, packs in packs_of.items():
-        data_packs = (pack for pack in packs if not pack.is_unread)
+        data_packs = (
+            pack for pack in packs if not pack.is_unread and path_of("pack", pack.digest) not in pinned
+        )
         if sparse := [pack.digest for pack in data_packs if alive.get(pack, 0) < SPARSE_SHARE * pack.size]:
             repository.retire_packs(name, sparse)

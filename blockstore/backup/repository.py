@@ -36,9 +36,11 @@ from functools import partial
 from msgspec.structs import replace
 
 from blockstore.backup.histories import (
+    SNAPSHOT_SUFFIX,
     VersionFile,
     VersionOrder,
     group_histories,
+    is_snapshot_path,
     next_number,
     sort_oldest_first,
 )
@@ -146,14 +148,20 @@ class Repository:
         return hmac.digest(self._data_key, "\0".join(parts).encode(), "sha256")
 
     def versions(
-        self, volume: str = "", damaged: dict[str, str] | None = None, *, reread: bool = False
+        self,
+        volume: str = "",
+        damaged: dict[str, str] | None = None,
+        *,
+        reread: bool = False,
+        with_snapshots: bool = True,
     ) -> Iterator[VersionFile]:
         """Yield the versions of one volume, or of all volumes, in no particular order.
 
         An unreadable file raises Corrupt, unless `damaged` is passed to collect such files with the reason.
         Files are served from the cache unless the caller asks to reread them.
         """
-        files = list(self.files.list(self.folder_of(volume) if volume else "versions"))
+        listed = self.files.list(self.folder_of(volume) if volume else "versions")
+        files = [file for file in listed if with_snapshots or not is_snapshot_path(file.name)]
         unread = [file for file in files if reread or self._version_cache.get(file.name, (None,))[0] != file]
         errors: dict[str, BlockStoreError] = {}
         if unread:
@@ -205,7 +213,8 @@ class Repository:
         attempt = [secrets.token_hex(8)] if version.companion_of else []
         ident = self._digest("version", *identity, *attempt)[:ID_BYTES].hex()
         part = "" if version.until is None else f"-part-{secrets.token_hex(4)}"
-        name = f"{_format_timestamp(version.taken)}-{version.sequence}-{ident}{part}"
+        suffix = SNAPSHOT_SUFFIX * version.is_snapshot + part
+        name = f"{_format_timestamp(version.taken)}-{version.sequence}-{ident}{suffix}"
         path = f"{self.folder_of(version.name)}/{name}"
         if not self._create_one("version", path, version):
             raise AlreadyExists(f"backup {path!r}", "backup", path)
@@ -469,8 +478,15 @@ class Repository:
         return [path]
 
     def held(self) -> frozenset[str]:
-        """Return the paths of the held versions."""
-        return frozenset(stored.name.replace("holds", "versions", 1) for stored in self.files.list("holds"))
+        """Return the paths of the held versions. Those of snapshots are held only for earlier releases."""
+        holds = (stored.name for stored in self.files.list("holds") if not is_snapshot_path(stored.name))
+        return frozenset(name.replace("holds", "versions", 1) for name in holds)
+
+    def delete_version(self, path: str) -> None:
+        """Delete a version that a prune has dropped."""
+        self.files.delete(path)
+        if is_snapshot_path(path):
+            self.files.delete(_hold_of(path))
 
     # --- Object Lock
 

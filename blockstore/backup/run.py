@@ -13,7 +13,7 @@ Only an exact version is trusted as a base, and only while the owner's diffs are
 is read again, and deduplication avoids storing most of them twice.
 
 A versioned bucket is written twice. Its companion (`object_history/`) comes first and reads the values, and
-the backup of its current objects then refers to them.
+the backup of its current objects then refers to them. The volume's snapshots precede both (`snapshots.py`).
 
 A crash at any point leaves only valid versions and unreferenced files. The next run resumes a partial version
 and deletes backup snapshots that no version needs. A run costs one diff, the changed values and their
@@ -22,6 +22,7 @@ listing. It does not touch unchanged data.
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence, Set
@@ -33,6 +34,7 @@ from typing import NamedTuple
 
 from blockstore.backup.compare import is_unchanged_since, may_be_equal
 from blockstore.backup.dedup import DedupIndex, compact_index
+from blockstore.backup.histories import VersionFile
 from blockstore.backup.key_names import fetch_key_names
 from blockstore.backup.listing import (
     LISTING_BYTES_MAX,
@@ -47,11 +49,19 @@ from blockstore.backup.pack_writer import PackWriter, pack_values
 from blockstore.backup.plan import BackupPlan, fetch_interrupted_snapshot, make_plan, partial_versions
 from blockstore.backup.repository import UNKNOWN_MARK, Repository, path_of
 from blockstore.backup.snapshot_reader import BackupChange, BackupResult, OnProgress, SnapshotValueReader
+from blockstore.backup.snapshots import SnapshotBackup
 from blockstore.backup.versioning import describe_versioning
-from blockstore.backup.volume import BackupVolume
+from blockstore.backup.volume import BackupVolume, RenamedVolume
 from blockstore.backup.volume_settings import fetch_volume_settings
 from blockstore.client.versions import fetch_versioning
-from blockstore.codec.files.backup_file import DELETED, ListingRef, PackRef, SavedSetting, VersionRecord
+from blockstore.codec.files.backup_file import (
+    DELETED,
+    ListingRef,
+    PackRef,
+    SavedSetting,
+    SavedSnapshot,
+    VersionRecord,
+)
 from blockstore.codec.messages import Entry, KeyChange, SnapshotRecord
 from blockstore.codec.versions import VersioningSetting, encode_versioning
 from blockstore.config import OPERATION_SECONDS
@@ -87,8 +97,15 @@ class BackupRun:
         on_progress: OnProgress = lambda keys, n_bytes: None,
         partial_seconds: float = PARTIAL_SECONDS,
         at: SnapshotRecord | None = None,
+        *,
+        snapshot_of: str = "",
+        relatives: Sequence[VersionFile] = (),
     ) -> None:
-        """Prepare a backup of the snapshot `at`, or of a new snapshot if that is None."""
+        """Prepare a backup of the snapshot `at`, or of a new snapshot if that is None.
+
+        With `snapshot_of`, the version is a stored snapshot of that volume, and may build on `relatives`.
+        """
+        self._snapshot_of, self._relatives = snapshot_of, relatives
         self._volume, self._repository, self._wall, self._at = volume, repository, wall, at
         self._on_progress, self._partial_seconds = on_progress, partial_seconds
 
@@ -97,19 +114,28 @@ class BackupRun:
         volume, repository = self._volume, self._repository
         setting = volume.run(lambda session: fetch_versioning(session, OPERATION_SECONDS))
         extras = _Extras(volume.fetch_settings(), fetch_volume_settings(volume), describe_versioning(setting))
+        extras = extras._replace(companion_of=self._snapshot_of, is_snapshot=bool(self._snapshot_of))
+        snapshots = SnapshotBackup(volume, repository, self._store_snapshot, is_versioned=setting is not None)
         from_scratch = False
         abandoned: list[str] = []
         while True:
             try:
+                if not isinstance(volume, RenamedVolume):
+                    snapshots.update(math.inf if self._at is None else self._at.sequence)
+                    self._relatives = snapshots.read_newest()
                 companion = None
                 if setting is not None:
                     companion = self._write_companion(setting, abandoned, from_scratch=from_scratch)
                 at, resumes = (self._at, False) if companion is None else (companion.snapshot, True)
                 plan = make_plan(
-                    volume, repository, self._wall, from_scratch=from_scratch, at=at, resumes=resumes
-                )
+                    volume, repository, self._wall, from_scratch=from_scratch, at=at,
+                    resumes=resumes or extras.is_snapshot, relatives=self._relatives,
+                )  # fmt: skip
                 abandoned.append(plan.snapshot.name)
-                result, _ = self._write(volume, plan, extras, companion)
+                if snapshots.saved and (plan.retired_packs or from_scratch):  # They may share the damage.
+                    snapshots.update(plan.snapshot.sequence, is_thorough=True)
+                saved = tuple(each for each in snapshots.saved if each.sequence <= plan.snapshot.sequence)
+                result, _ = self._write(volume, plan, extras._replace(snapshots=saved), companion)
                 break
             except BaseExpired:
                 continue
@@ -122,7 +148,18 @@ class BackupRun:
         self._forget_obsolete(volume, plan)
         if companion is not None:
             result.add_companion(companion.result)
+        result.n_snapshots = len(saved)
+        for name, stored in snapshots.results:
+            result.add_snapshot(name, stored)
         return result
+
+    def _store_snapshot(
+        self, source: BackupVolume, snapshot: SnapshotRecord, relatives: Sequence[VersionFile]
+    ) -> BackupResult:
+        return BackupRun(
+            source, self._repository, self._wall, self._on_progress, self._partial_seconds, snapshot,
+            snapshot_of=self._volume.view.name, relatives=relatives,
+        ).execute()  # fmt: skip
 
     def _write_companion(
         self, setting: VersioningSetting, abandoned: list[str], *, from_scratch: bool
@@ -130,9 +167,21 @@ class BackupRun:
         """Store the bucket's object versions, and add the name of the snapshot to `abandoned`."""
         source, repository, name = CompanionSource(self._volume), self._repository, self._volume.view.name
         at = self._at or fetch_interrupted_snapshot(self._volume, repository, name)
-        plan = make_plan(source, repository, self._wall, from_scratch=from_scratch, at=at, resumes=True)
+        paths = [] if from_scratch else [file.version.companion for file in self._relatives]
+        relatives = [VersionFile(path, repository.read_version(path)) for path in paths if path]
+        plan = make_plan(
+            source,
+            repository,
+            self._wall,
+            from_scratch=from_scratch,
+            at=at,
+            resumes=True,
+            relatives=relatives,
+        )
         abandoned.append(plan.snapshot.name)
-        result, mark = self._write(source, plan, _Extras((), {}, "", name, encode_versioning(setting)), None)
+        owner = self._snapshot_of or name
+        extras = _Extras((), {}, "", owner, encode_versioning(setting), is_snapshot=bool(self._snapshot_of))
+        result, mark = self._write(source, plan, extras, None)
         self._forget_obsolete(source, plan)
         return _Companion(repository.read_version(result.path), plan.snapshot, result, mark)
 
@@ -170,6 +219,8 @@ class _Extras(NamedTuple):
     versioning: str
     companion_of: str = ""
     versioning_setting: bytes = b""
+    snapshots: tuple[SavedSnapshot, ...] = ()
+    is_snapshot: bool = False
 
 
 class _Companion(NamedTuple):
@@ -301,7 +352,11 @@ class _VersionWriter:
             return existing.name
         number, mark, _ = self.repository.latest_mark()
         n_seen = 1 if mark is UNKNOWN_MARK else 2
-        if number > before + n_seen or (mark is not None and not self._needed_files().isdisjoint(mark.dead)):
+        snapshots = {path for saved in version.snapshots for path in saved.paths}
+        is_marked = mark is not None and not (
+            self._needed_files().isdisjoint(mark.dead) and snapshots.isdisjoint(mark.dropped)
+        )
+        if number > before + n_seen or is_marked:
             self.repository.forget(path)
             raise BaseExpired
         self.mark = number
@@ -380,7 +435,7 @@ class _VersionWriter:
         if self.companion is not None and self.companion.version.exact:
             find = CompanionValues(self.repository, self.companion.version).find_current
         elif (
-            self.extras.companion_of
+            self.extras.versioning_setting
             and plan.base is not None
             and plan.trusts_base
             and self._is_own(plan.base.version)

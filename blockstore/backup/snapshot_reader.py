@@ -71,6 +71,16 @@ class BackupResult:
     """The object name, path or byte range of each key in `unread`."""
     n_versions: int | None = None
     """The noncurrent versions and delete markers in the backup of a versioned bucket."""
+    n_snapshots: int = 0
+
+    def add_snapshot(self, name: str, stored: BackupResult) -> None:
+        """Include the work and the failures of the run that stored one of the volume's snapshots."""
+        self.n_changed += stored.n_changed
+        self.n_read_bytes += stored.n_read_bytes
+        self.n_stored_bytes += stored.n_stored_bytes
+        for key in stored.unread.keys() - self.unread.keys():
+            self.unread[key], self.names[key] = stored.unread[key], f"{stored.names[key]} in snapshot @{name}"
+            self.oversized |= stored.oversized & {key}
 
     def add_companion(self, companion: BackupResult) -> None:
         """Include the work and the failures of the run that stored the bucket's object versions."""

@@ -230,7 +230,8 @@ def _run_pass(
         NotFound: A named volume does not exist.
     """
     with reserve_cpu_for_clients(store) if is_alone else nullcontext():
-        earlier = [] if names else without_companions(repository.versions("", {}))  # before the volumes
+        # The versions are listed before the volumes.
+        earlier = [] if names else without_companions(repository.versions("", {}, with_snapshots=False))
         listing = fetch_listing(bridge_of(store))
         views = listing.views
         versions: list[str] = []

@@ -20,11 +20,12 @@ from blockstore.backup.histories import (
     folder_of,
     group_by_cluster,
     group_histories,
+    is_snapshot_path,
     written_by,
 )
 from blockstore.backup.key_names import fetch_key_names
 from blockstore.backup.listing import ListingItem
-from blockstore.backup.object_history.companions import volume_name
+from blockstore.backup.object_history.companions import volume_name, without_companions
 from blockstore.backup.pack_reader import read_values
 from blockstore.backup.rebuild.sets import is_lost_version
 from blockstore.backup.repository import README, Repository, digest_of, path_of
@@ -140,14 +141,18 @@ def _find_lost_versions(
 
 def _find_lost_companions(repository: Repository, versions: Iterable[VersionFile]) -> dict[str, str]:
     """List the files again, because a run or a prune may have changed a pair during the first listing."""
-    paired = [file for file in versions if file.version.companion and file.version.until is None]
+    paired = [file for file in without_companions(versions) if file.version.dependents]
+    paired = [file for file in paired if file.version.until is None]
     present = {stored.name for stored in repository.files.list("versions")} if paired else set[str]()
-    return {
-        file.version.companion: f"it is missing, so version {file.name} of "
-        f"{file.version.name} has only current objects"
-        for file in paired
-        if file.path in present and file.version.companion not in present
-    }
+    lost: dict[str, str] = {}
+    for file in (file for file in paired if file.path in present):
+        effects = {
+            path: f"lacks snapshot @{each.name}" for each in file.version.snapshots for path in each.paths
+        }
+        for path in set(file.version.dependents) - present:
+            effect = effects.get(path, "has only current objects")
+            lost[path] = f"it is missing, so version {file.name} of {file.version.name} {effect}"
+    return lost
 
 
 def _read_needed_sizes(
@@ -184,8 +189,14 @@ def schedule_repair(repository: Repository, damaged: Set[str]) -> None:
     packs = [digest for name in damaged if name.startswith("packs/") and (digest := digest_of(name))]
     for digest in packs:
         repository.record_damaged(digest)
+    if any(is_snapshot_path(file.name) for file in repository.files.list("versions")):
+        for name in damaged:
+            if name.startswith("listings/") or is_snapshot_path(name):  # Any record makes runs examine them.
+                repository.record_damaged(hashlib.sha256(name.encode()).digest())
     # Releases before 0.3.0 read only these notes.
-    for volume in {file.version.name for file in repository.versions("", {})} if packs else ():
+    for volume in (
+        {file.version.name for file in repository.versions("", {}, with_snapshots=False)} if packs else ()
+    ):
         repository.retire_packs(volume, packs)
 
 
@@ -198,16 +209,23 @@ def record_damage_in(repository: Repository, version: VersionRecord) -> None:
 
 
 def fetch_affected(repository: Repository, packs: Set[str]) -> list[BackupHistory]:
-    """Return the histories whose newest version has a value in one of `packs`, which are paths."""
+    """Return the histories whose newest version, or one of its snapshots, has a value in one of `packs`."""
     if not packs:
         return []
-    candidates = group_histories(repository.versions("", {}))
-    return [history for history in candidates if _needs(repository, history.newest.version, packs)]
+    return [
+        history
+        for history in group_histories(repository.versions("", {}, with_snapshots=False))
+        if any(
+            _needs(repository, path, packs)
+            for path in (history.newest.path, *filter(is_snapshot_path, history.newest.version.dependents))
+        )
+    ]
 
 
-def _needs(repository: Repository, version: VersionRecord, packs: Set[str]) -> bool:
-    """Return True if any value of the version is stored in one of the given packs."""
+def _needs(repository: Repository, path: str, packs: Set[str]) -> bool:
+    """Return True if any value of the version at `path` is stored in one of the given packs."""
     try:
+        version = repository.read_version(path)
         listed = {pack for ref in version.listings for pack in repository.listing(ref).directory.packs}
         damaged: set[PackRef] = {pack for pack in listed if path_of("pack", pack.digest) in packs}
         # A listing also names the packs of values that were overwritten since.
@@ -229,7 +247,7 @@ def verify_values(
         backups = {file.version.companion: file for file in files}
         for ref, versions in _listings(files).items():
             volume = volume_name(versions[0].version)
-            names = tuple(sorted({backups.get(file.path, file).name for file in versions}))
+            names = tuple(sorted({_describe(backups.get(file.path, file)) for file in versions}))
             failures: list[UnreadableValue] = []
             try:
                 items = (
@@ -248,6 +266,10 @@ def verify_values(
             version, keys = versions[-1].version, {failure.key for failure in failures}
             key_names = fetch_key_names(repository, version.kind, version.listings, keys)
             yield from (failure._replace(name=key_names[failure.key]) for failure in failures)
+
+
+def _describe(file: VersionFile) -> str:
+    return f"@{file.version.snapshot}" if file.version.is_snapshot else file.name
 
 
 def _touches(item: ListingItem, files: Set[str]) -> bool:

@@ -5,6 +5,7 @@ These functions operate on sessions, so the async and blocking APIs share them.
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Sequence
 from datetime import datetime
@@ -35,6 +36,7 @@ SnapshotSelector = str | datetime
 """A snapshot name, or a time that selects the newest snapshot taken at or before it."""
 
 PAGE_CHANGES = 1_000
+_SAFETY_NAME = re.compile(r"(restore|before-[a-z]+)-[0-9]{8}-[0-9]{6}(-[0-9a-f]+)?")
 SAFETY_NAMES_MAX = 100
 """Bound on the names tried for a safety snapshot, and thus on the restores within one second."""
 
@@ -104,6 +106,11 @@ async def alias_snapshot(
     """
     await session.cluster.require_level(LEVEL_WITH_SNAPSHOT_NOTES, "second names for snapshots", timeout)
     return await session.request(SnapshotAlias(existing.name, existing.sequence, name), timeout)
+
+
+def is_safety_snapshot(name: str) -> bool:
+    """Return True for the name of a snapshot that a command took before it changed the volume."""
+    return _SAFETY_NAME.fullmatch(name) is not None
 
 
 async def take_safety_snapshot(

@@ -40,7 +40,7 @@ LEVELS: Final = {
         "Expiring snapshots before a recursive `rm`, also of file trees; the space of snapshots and clones; "
         "scopes of certificates; limits for teams; records of fetched secrets."
     ),
-    9: "The formats and messages of release 0.7.0.",
+    9: "Restoring snapshots from a backup.",
 }
 
 LEVEL: Final = max(LEVELS)
@@ -99,6 +99,7 @@ LEVEL_WITH_SCOPES: Final = 8
 LEVEL_WITH_SEGMENTS: Final = 5
 LEVEL_WITH_SEQUENCE_SKIPS: Final = 5
 LEVEL_WITH_SITES: Final = 6
+LEVEL_WITH_SNAPSHOT_IMPORTS: Final = 9
 LEVEL_WITH_SNAPSHOT_NOTES: Final = 6
 """The feature level with notes, aliases and reserved slots for snapshots, and with mirrored undo logs."""
 LEVEL_WITH_SPACE_USAGE: Final = 7

@@ -28,8 +28,9 @@ def without_companions(files: Iterable[VersionFile]) -> list[VersionFile]:
 
 
 def find_needed_companions(files: Iterable[VersionFile], dropped: Container[str]) -> set[str]:
-    """Return the paths of the companions that the remaining backups refer to."""
-    return {file.version.companion for file in files if file.version.companion and file.path not in dropped}
+    """Return the paths of the companions and snapshots that the remaining backups refer to."""
+    backups = (file for file in without_companions(files) if file.path not in dropped)
+    return {path for file in backups for path in file.version.dependents}
 
 
 def find_unneeded_companions(

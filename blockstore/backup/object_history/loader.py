@@ -13,6 +13,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from blockstore.backup.listing import ListingItem
 from blockstore.backup.object_history.source import CompanionSource
 from blockstore.backup.versioning import skip_used_ids
 from blockstore.backup.volume import BackupVolume
@@ -25,7 +26,7 @@ from blockstore.codec.feature_level import LEVEL_WITH_VERSIONS
 from blockstore.codec.files.backup_file import CompanionMeta, decode_companion_meta, encode
 from blockstore.codec.messages import ANY, VERSIONING_SETTING, Entry, KeyMutation, KeyWrite, RoleState
 from blockstore.codec.versions import Stamp, VersioningSetting, encode_stamp, encode_versioning, marker_slot
-from blockstore.codec.wire.role_messages import MIRROR, NOTHING_PUBLISHED
+from blockstore.codec.wire.role_messages import MIRROR
 from blockstore.errors import Corrupt, InvalidRequest, PermissionDenied, PreconditionFailed, data_of
 from blockstore.mirroring.copying.plan import Step, split_steps
 from blockstore.mirroring.copying.transfer import REQUEST_SECONDS, Tally, stream_value
@@ -66,6 +67,7 @@ class HistoryLoader:
         setting = volume.run(partial(fetch_versioning, timeout=REQUEST_SECONDS))
         self.is_locked = setting is not None and setting.is_locked
         """Whether an earlier attempt has set the lock, which it does after its last write."""
+        self._is_published = any(snapshot.name == _SNAPSHOTS[0] for snapshot in volume.snapshots())
 
     async def _follow(self, session: VolumeSession) -> RoleState:
         role = await volume_roles.fetch_role(session, REQUEST_SECONDS)
@@ -89,7 +91,7 @@ class HistoryLoader:
     @property
     def is_written(self) -> bool:
         """Whether an earlier attempt has written everything, so that only `finish` remains."""
-        return self.is_locked or self._role.published > NOTHING_PUBLISHED
+        return self.is_locked or self._is_published or self._role.is_forcing
 
     @property
     def until(self) -> int:
@@ -107,6 +109,17 @@ class HistoryLoader:
             return role
 
         self._role = self._volume.run(work)
+
+    @property
+    def is_published(self) -> bool:
+        """Whether the state at `until` is a snapshot already, and accepts no further write."""
+        return self._role.published == self._role.until
+
+    def publish_snapshot(self, name: str, created: float) -> None:
+        """Keep what has been written up to `until` as a snapshot. The load can continue with higher IDs."""
+        self._role = self._volume.run(
+            lambda session: volume_roles.publish(session, self.until, name, created, REQUEST_SECONDS)
+        )
 
     def list_written(self) -> Iterator[Entry]:
         """Yield what has been written, in key order."""
@@ -130,8 +143,8 @@ class HistoryLoader:
 
         self._volume.run(work)
 
-    def copy(self, written: Entry, key: bytes, meta: bytes) -> None:
-        """Write the value of an entry of `list_written` again, by reference."""
+    def copy(self, written: Entry | ListingItem, key: bytes, meta: bytes) -> None:
+        """Write the value of a key that has been written again, by reference."""
         step = _to_step(KeyWrite(key, meta, 0, 0, ANY))
         step = step._replace(mutation=replace(step.mutation, source=written.key))
         self._volume.run(lambda session: self._commit(session, [step]))
@@ -156,7 +169,7 @@ class HistoryLoader:
                 assert current is not None, "`begin` enables versioning"
                 value = encode_versioning(replace(setting, origin=current.origin, is_deleting=False))
                 await change_setting(session, VERSIONING_SETTING, value, REQUEST_SECONDS)
-            if self._role.published == NOTHING_PUBLISHED:
+            if not (self._is_published or self._role.is_forcing):
                 await volume_roles.publish(session, self.until, _SNAPSHOTS[0], 0.0, REQUEST_SECONDS)
             role = await volume_roles.begin_forced_promotion(session, REQUEST_SECONDS)
             if role.published < role.until:

@@ -21,6 +21,7 @@ from blockstore.backup.histories import (
     folder_of,
     group_by_cluster,
     group_histories,
+    is_snapshot_path,
     matches_cluster,
     newest_until,
     predecessors_after,
@@ -162,7 +163,9 @@ def plan_rebuild(repository: Repository, until: float = math.inf, cluster: str =
     )
     for name, history in own.items():
         if saved := [
-            each for _, each in files if each.companion_of == name and each.cluster in history.clusters
+            each
+            for _, each in files
+            if each.name == companion_name(name) and each.cluster in history.clusters
         ]:
             heir.follows[companion_name(name)] = predecessors_after(history.clusters, saved)
     if lineage.sets:
@@ -191,7 +194,7 @@ def plan_rebuild(repository: Repository, until: float = math.inf, cluster: str =
     irrelevant = (irrelevant - set(full.versions)) | set(full.deleted or ())
     companions = {repository.folder_of(companion_name(history.name)) for history in all_histories}
     irrelevant.update(
-        path for path in damaged if folder_of(path) in companions
+        path for path in damaged if folder_of(path) in companions or is_snapshot_path(path)
     )  # The restore reports its own.
     _report_damaged_versions(plan, names, irrelevant, until)
     unfinished = [

@@ -22,6 +22,7 @@ BATCH_BYTES = 512 * KiB
 """The maximum size of the keys, metadata and small values in one request."""
 
 WRITES_IN_FLIGHT = 4
+DELETES_PER_REQUEST = 200
 
 
 class WriteTarget(Protocol):
@@ -66,6 +67,14 @@ def apply_restore(
             on_progress(int(part.is_last), len(part.data))
         writer.finish()
     return counts, damaged
+
+
+def delete_keys(volume: WriteTarget, keys: Sequence[bytes]) -> None:
+    """Delete the keys, in batches."""
+    for start in range(0, len(keys), DELETES_PER_REQUEST):
+        volume.change(
+            [KeyWrite(key, None, 0, 0, ANY) for key in keys[start : start + DELETES_PER_REQUEST]], ()
+        )
 
 
 def _write_of(key: bytes, item: ListingItem) -> KeyWrite:

@@ -216,6 +216,22 @@ class SavedSetting(msgspec.Struct, frozen=True, array_like=True):
     value: str
 
 
+class SavedSnapshot(msgspec.Struct, frozen=True, array_like=True):
+    """A snapshot that a volume had at the time of a version."""
+
+    name: str
+    sequence: int
+    created: float
+    held: bool
+    version: str  # The path of the version with its content.
+    companion: str  # The path of that version's companion, or "".
+    is_complete: bool  # The store could read all its values.
+
+    @property
+    def paths(self) -> tuple[str, ...]:
+        return (self.companion, self.version) if self.companion else (self.version,)
+
+
 class VersionRecord(msgspec.Struct, frozen=True):
     """A point-in-time backup of a volume. Newer listings override older ones for the same key."""
 
@@ -248,6 +264,13 @@ class VersionRecord(msgspec.Struct, frozen=True):
     companion: str = ""  # The path of the backup with the bucket's object versions. From release 0.5.0 on.
     companion_of: str = ""  # In a companion, the name of its bucket.
     versioning_setting: bytes = b""  # In a companion, the bucket's encoded `VersioningSetting`.
+    snapshots: tuple[SavedSnapshot, ...] = ()  # Oldest first. From release 0.7.0 on.
+    is_snapshot: bool = False  # Holds one of the `snapshots` of the volume `companion_of`, or its history.
+
+    @property
+    def dependents(self) -> list[str]:
+        """The paths of the other versions that belong to this one."""
+        return [*filter(None, [self.companion]), *(path for saved in self.snapshots for path in saved.paths)]
 
 
 class CompanionMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -343,6 +343,13 @@ class SnapshotCreate(VolumeRequest[SnapshotRecord], frozen=True, tag=40):
     name: str
 
 
+class SnapshotImport(VolumeRequest[SnapshotRecord], frozen=True, tag=307):
+    """A request to take a snapshot that has the Unix time of the one that it restores. Needs level 9."""
+
+    name: str
+    created: float
+
+
 class SnapshotRecords(WireStruct, frozen=True, tag=44):
     snapshots: tuple[SnapshotRecord, ...]
 
@@ -840,6 +847,7 @@ VolumeOp = (
     | ChangeRole
     | WriteMirrored
     | SnapshotAlias
+    | SnapshotImport
     | ReviseSnapshots
     | ChangeVersions
     | ListVersions

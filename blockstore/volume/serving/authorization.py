@@ -29,6 +29,7 @@ from blockstore.codec.messages import (
     SnapshotCreate,
     SnapshotDelete,
     SnapshotHold,
+    SnapshotImport,
     SnapshotRecord,
     VolumeCall,
     WriteMirrored,
@@ -87,6 +88,8 @@ class VolumeAuthorizer:
             return
         if isinstance(op, SnapshotHold) and not op.held:
             check_role(peer, f"releasing a hold ({op_name})", WRITERS)
+        elif isinstance(op, SnapshotImport):  # Its time decides what a restore by time brings back.
+            check_role(peer, op_name, WRITERS)
         elif isinstance(op, ChangeRole):
             check_role(peer, f"changing a volume's role ({op_name})", _STEP_ROLES.get(op.step, OPERATORS))
         elif isinstance(op, ReviseSnapshots) and op.is_handover:

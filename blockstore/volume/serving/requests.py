@@ -76,6 +76,7 @@ from blockstore.codec.messages import (
     SnapshotCreate,
     SnapshotDelete,
     SnapshotHold,
+    SnapshotImport,
     VolumeCall,
     WriteMany,
     WriteMirrored,
@@ -108,6 +109,9 @@ LOOKUP_KEYS_MAX = 1_000
 LIST_LIMIT_MAX = 1_000
 SNAPSHOT_NAME_MAX = 255
 
+SNAPSHOT_TIME_MAX = 2.0**33
+"""A Unix time in the year 2242, which every client can still format."""
+
 Write = (
     Put
     | Delete
@@ -122,6 +126,7 @@ Write = (
     | ChangeSetting
     | ChangeRole
     | SnapshotAlias
+    | SnapshotImport
     | ReviseSnapshots
     | ChangeVersions
 )
@@ -195,6 +200,13 @@ def to_record(
             ):
                 return ReservedSnapshotRecord(request, settled, op.name, wall), None
             return SnapshotCreateRecord(request, settled, op.name, wall), None
+        case SnapshotImport():
+            _check_snapshot_name(op.name)
+            if not 0 <= op.created <= SNAPSHOT_TIME_MAX:
+                raise InvalidRequest(
+                    f"Invalid request from the client: {op.created} is not a snapshot's time."
+                )
+            return SnapshotCreateRecord(request, settled, op.name, op.created), None
         case SnapshotAlias():
             _check_level(level, LEVEL_WITH_SNAPSHOT_NOTES)
             _check_snapshot_name(op.alias)

@@ -25,7 +25,7 @@ from blockstore.backup.store_backup import (
 from blockstore.backup.verify import UnreadableValue, drill, schedule_repair, verify_files, verify_values
 from blockstore.backup.volume import BackupVolume
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound
-from blockstore.formatting import escape_name, format_size
+from blockstore.formatting import escape_name, format_count, format_size
 from blockstore_cli.address import parse_object_address
 from blockstore_cli.backup.archive_checks import record_verification
 from blockstore_cli.backup.holds_and_keys import hold, release
@@ -103,7 +103,8 @@ def run(repository: str, names: tuple[str, ...], key_file: Path | None) -> None:
     """Back up the named volumes, or all volumes.
 
     Backups are incremental: only changed data is read and stored. To resume an interrupted backup, run the
-    command again. Unreadable data is reported and skipped, and the next backup retries it.
+    command again. Named and held snapshots are included. Unreadable data is reported and skipped, and the
+    next backup retries it.
     """
     lower_priority()
     progress, locked = ProgressLine("read", 0, 0), ProgressLine("locked", 0, 0)
@@ -166,6 +167,7 @@ def _print_backup_result(bucket: str, result: BackupResult, progress: ProgressLi
         "seconds": round(progress.seconds(), 3),
         "unread": [*dict.fromkeys(result.names[key] for key in result.unread)],
         "noncurrent_versions": result.n_versions or 0,
+        "snapshots": result.n_snapshots,
         "omitted_versions": 0,
         "omitted_locks": False,
     }
@@ -174,7 +176,9 @@ def _print_backup_result(bucket: str, result: BackupResult, progress: ProgressLi
         report,
         f"{bucket}: {result.n_keys:,} entries, {format_size(result.n_bytes)}; {result.n_changed:,} changed, "
         f"{reread}{format_size(result.n_read_bytes)} read, {format_size(result.n_stored_bytes)} stored in "
-        f"{progress.seconds():.1f} s.{_describe_history(result.n_versions)}",
+        f"{progress.seconds():.1f} s.{_describe_history(result.n_versions)}"
+        + f" It includes {format_count(result.n_snapshots, 'snapshot')}."
+        * bool(result.n_snapshots),
     )
 
 
@@ -215,7 +219,8 @@ def list_versions(
         _list_versions(files, what, cluster)
         return
     address = parse_object_address(what)
-    selected = choose_version(files, address.bucket, choose_selector(address, at), cluster)
+    at, snapshot = choose_selector(address, at)
+    selected = choose_version(files, address.bucket, at, cluster, snapshot)
     for entry in list_backed_up_objects(files, selected.version, address.name):
         print_result(
             {"name": entry.name, "size": entry.size, "modified": entry.modified, "metadata": entry.metadata},
@@ -243,6 +248,10 @@ def _list_versions(repository: Repository, volume: str, cluster: str) -> None:
             "objects": entry.version.n_keys,
             "bytes": entry.version.n_bytes,
             "cluster": cluster_id,
+            "snapshots": [
+                {"name": saved.name, "created": saved.created, "held": saved.held}
+                for saved in entry.version.snapshots
+            ],
         }
         for entry, cluster_id in versions
     ]
@@ -259,6 +268,19 @@ def _list_versions(repository: Repository, volume: str, cluster: str) -> None:
     ]
     header = ("NAME", "TAKEN", "ENTRIES", "SIZE", "VERSION", *(["CLUSTER"] if has_several else []))
     text = format_table(header, rows, right="ENTRIES,SIZE")
+    snapshots = {
+        (entry.version.name, saved.created, saved.name): (saved.held, entry.name)
+        for entry, _ in versions
+        for saved in entry.version.snapshots
+    }
+    if snapshots:
+        text += "\n\n" + format_table(
+            ("SNAPSHOT", "TAKEN", "HELD", "LAST IN VERSION"),
+            [
+                (f"{name}@{snapshot}", format_timestamp(created), "yes" if held else "no", last)
+                for (name, created, snapshot), (held, last) in sorted(snapshots.items())
+            ],
+        )
     print_result(
         {"versions": report},
         text or "No backup versions were found. Create one with `blockstore backup run`.",

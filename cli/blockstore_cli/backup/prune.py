@@ -8,7 +8,7 @@ import click
 
 from blockstore.backup.histories import group_histories
 from blockstore.backup.object_history.companions import without_companions
-from blockstore.backup.prune import PruneResult, prune
+from blockstore.backup.prune import PruneResult, find_last_intact, prune
 from blockstore.backup.rebuild.sets import remove_from_sets
 from blockstore.backup.store_backup import (
     find_retention_reasons,
@@ -26,7 +26,7 @@ from blockstore_cli.backup.unlock import (
     key_option,
     unlock_repository,
 )
-from blockstore_cli.output import ProgressLine, confirm, print_result
+from blockstore_cli.output import ProgressLine, confirm, print_notice, print_result
 from blockstore_cli.renamed_option import RenamedOption
 from blockstore_cli.settings import LocalCommand, example
 from blockstore_cli.timestamps import format_timestamp
@@ -82,7 +82,8 @@ def prune_versions(
     """Delete backup versions and free unused space.
 
     Name the versions to delete, or pass retention rules with --keep. The rules apply to each volume
-    separately and keep the first backup of each hour, day, week, month or year.
+    separately and keep the first backup of each hour, day, week, month or year. A volume's newest intact
+    version is kept as long as all newer ones are damaged.
 
     Pruning takes two runs, so that it cannot delete data that a running backup needs. The first run marks
     data for deletion. A second run, at least 20 hours later, deletes the marked data.
@@ -106,8 +107,18 @@ def prune_versions(
         else {}
     )
     keep_reasons.update({path: [*keep_reasons[path], "held"] for path in held & keep_reasons.keys()})
-    dropped |= {path for path, reasons in keep_reasons.items() if not reasons}
-    marked = files.dropped_versions(*files.latest_mark()[1:]) if dry_run and not now else frozenset[str]()
+    named, dropped = dropped, dropped | {path for path, reasons in keep_reasons.items() if not reasons}
+    marked = files.dropped_versions(*files.latest_mark()[1:]) if not now else frozenset[str]()
+    for entry in find_last_intact(files, stored, dropped | marked):
+        notice = (
+            f"Version {entry.name} of {entry.version.name} is kept, because all newer versions are damaged. "
+            "Run `backup verify` for details, and `backup run` to add an intact one."
+        )
+        if entry.path in named:
+            raise InvalidRequest(f"{notice} Nothing was deleted.")
+        print_notice(notice)
+        dropped, marked = dropped - {entry.path}, marked - {entry.path}
+        keep_reasons[entry.path] = ["newest intact version"]
     for entry in all_versions:
         if dry_run:
             will_be_deleted = entry.path in dropped or entry.path in marked

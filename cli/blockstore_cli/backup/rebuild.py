@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import shlex
-from collections.abc import Set
+from collections.abc import Mapping, Set
 from contextlib import suppress
 from pathlib import Path
 
@@ -18,13 +18,15 @@ from blockstore.backup.rebuild.plan import RebuildPlan, plan_rebuild
 from blockstore.backup.rebuild.redundancy import suggest_safer_policy
 from blockstore.backup.rebuild.run import VolumeRebuilder, record_successor, restore_snapshot_schedules
 from blockstore.backup.rebuild.settings import restore_settings
+from blockstore.backup.rebuild.snapshots import restore_holds
 from blockstore.backup.repository import Repository
 from blockstore.backup.restore.bucket import ObjectSelection
-from blockstore.backup.restore.target import fetch_volume_views
+from blockstore.backup.restore.target import fetch_volume, fetch_volume_views
 from blockstore.backup.set_rights import SavedCredential
 from blockstore.backup.volume import BackupVolume
 from blockstore.errors import Corrupt, PermissionDenied
 from blockstore_cli.backup.archive import attach_and_report
+from blockstore_cli.backup.rebuild_snapshots import replay_volume
 from blockstore_cli.backup.restore import cluster_option, repository_argument, restore_to_bucket
 from blockstore_cli.backup.restore_device import restore_device
 from blockstore_cli.backup.restore_history import RebuiltHistories
@@ -112,7 +114,8 @@ def rebuild(
     preferably an earlier one. Exit code 74 means that such a fallback was needed, or that a volume could not
     be restored completely. The output names the affected volumes.
 
-    Versioned buckets get their versions, delete markers and locks back, which needs the role admin.
+    Named and held snapshots are restored with their times and holds. Versioned buckets get their
+    versions, delete markers and locks back, which needs the role admin.
 
     If the new store cannot satisfy a volume's storage policy, the volume gets a policy that fits. Credentials
     cannot be restored, so the command lists those that you need to create again. If you back up the new store
@@ -143,6 +146,9 @@ def rebuild(
     restored, missing, outdated = rebuilder.run(plan)
     created = {name: versions[0] for name, versions in plan.volumes.items() if name not in existing_volumes}
     with settings().open() as store:
+        lost_snapshots = _restore_holds(
+            store, {name: plan.volumes[name][0] for name in plan.volumes} | restored
+        )
         scheduled = restore_snapshot_schedules(store, plan)
         # A partly restored bucket gets its settings too.
         restored_settings = restore_settings(store, created | restored, print_notice)
@@ -172,7 +178,12 @@ def rebuild(
             f"is missing or damaged: {', '.join(outdated)}."
         )
     if not missing and not outdated:
-        lines.append(f"Volumes restored: {len(restored):,}. Snapshots are not part of a backup.")
+        lines.append(f"Volumes restored: {len(restored):,}.")
+    if lost_snapshots:
+        lines.append(
+            f"These snapshots were not restored: {', '.join(lost_snapshots)}. A snapshot needs an intact "
+            "backup, a free name and fully upgraded nodes, and a versioned bucket must be new."
+        )
     if histories.omitted:
         lines.append(f"These buckets lack their earlier versions and locks: {', '.join(histories.omitted)}.")
     if plan.archived:
@@ -192,6 +203,7 @@ def rebuild(
             "scheduled": scheduled,
             "incomplete": sorted(missing),
             "outdated": outdated,
+            "missing_snapshots": lost_snapshots,
             "without_history": list(histories.omitted),
             "deleted": plan.deleted,
             "archived": plan.archived,
@@ -204,10 +216,19 @@ def rebuild(
         },
         "\n".join(lines),
     )
-    if missing or outdated or not has_all_archives or any(histories.omitted.values()):
+    if missing or outdated or lost_snapshots or not has_all_archives or any(histories.omitted.values()):
         click.get_current_context().exit(Corrupt.exit_code)
     if restored_settings.failed:
         click.get_current_context().exit(restored_settings.exit_code)
+
+
+def _restore_holds(store: Store, versions: Mapping[str, VersionFile]) -> list[str]:
+    """Hold the restored snapshots that were held, and return the missing ones as `VOLUME@SNAPSHOT`."""
+    missing: list[str] = []
+    for name, (_, version) in versions.items():
+        if version.snapshots and (volume := fetch_volume(store, name, version)) is not None:
+            missing += [f"{name}@{snapshot}" for snapshot in restore_holds(volume, version)]
+    return missing
 
 
 def _warn_of_low_redundancy(store: Store, plan: RebuildPlan) -> list[dict[str, str]]:
@@ -285,9 +306,12 @@ def _restore_volume(
     name = selected.version.name
     histories.announce([selected])
     try:
+        if selected.version.kind == "bucket" and histories.try_restore(selected):
+            return True
+        is_intact = replay_volume(files, selected, yes, force) if selected.version.snapshots else None
+        if is_intact is not None:
+            return is_intact
         if selected.version.kind == "bucket":
-            if histories.try_restore(selected):
-                return True
             selection = ObjectSelection(files, selected.version, "")
             restore_to_bucket(selection, selected, name, f"{name}:", False, yes)
         elif selected.version.kind == "tree":

@@ -25,6 +25,7 @@ from blockstore.backup.restore.settings import (
 )
 from blockstore.backup.restore.target import create_volume, fetch_volume, prepare_bucket
 from blockstore.backup.restore.writer import apply_restore
+from blockstore.backup.snapshots import read_snapshot
 from blockstore.errors import Corrupt, InvalidRequest, NotFound
 from blockstore.formatting import escape_name, format_size
 from blockstore.sync.bucket_prefix import as_folder
@@ -116,7 +117,10 @@ def restore(
     for standard output. Restoring to a local path does not need a store. Data that already matches is not
     rewritten, so running the command again resumes an interrupted restore.
 
-    BUCKET@VERSION:[NAME] is an alternative to --at. Before it replaces local files, the command asks at a
+    BUCKET@VERSION:[NAME] is an alternative to --at. BUCKET@SNAPSHOT:[NAME] reads the newest snapshot of that
+    name, or with --at, the one that this version had.
+
+    Before it replaces local files, the command asks at a
     terminal. Without a terminal, it replaces them and prints their names.
 
     Restoring a folder to its original location deletes objects that were added after the backup. The command
@@ -142,7 +146,7 @@ def restore(
         address.name or target == "-" or not is_object_address(target) or parse_writable_address(target).name
     ):
         raise click.UsageError("--history restores a whole bucket into a new one. Use BUCKET: NEW-BUCKET:.")
-    at = choose_selector(address, at)
+    at, snapshot = choose_selector(address, at)
     if target != "-" and not is_object_address(target):
         key = {str(key_file): "the key file that is in use"} if key_file else {}
         protect_own_files({repository: "the backup repository that is being read", **key})
@@ -150,8 +154,8 @@ def restore(
         if is_standard_output(target):
             target = "-"
     files = unlock_repository(repository, key_file, repository_at)
-    selected = choose_version(files, address.bucket, at, cluster)
-    skipped = _find_damaged_newer_versions(files, selected, at)
+    selected = choose_version(files, address.bucket, at, cluster, snapshot)
+    skipped = [] if selected.version.is_snapshot else _find_damaged_newer_versions(files, selected, at)
     saved = open_history(files, selected, with_locks=not without_locks) if history else None
     if saved is not None:
         _restore_with_history(saved, selected, parse_writable_address(target).bucket, dry_run, yes)
@@ -197,15 +201,15 @@ def _check_empty_bucket(selected: VersionFile, bucket: str) -> None:
             raise InvalidRequest(f"--history needs a new bucket, but {bucket} has objects.")
 
 
-def choose_selector(address: ObjectAddress, at: str) -> str:
-    """Return the version name or time from either `@VERSION` or --at."""
-    if not address.snapshot:
-        return at
-    if at not in ("", address.snapshot):
-        raise InvalidRequest(f"Pass either @{address.snapshot} or --at, but not both.")
+def choose_selector(address: ObjectAddress, at: str) -> tuple[str, str]:
+    """Return the selector from `@NAME` or --at. If both are given, return --at and the name of a snapshot."""
+    if not address.snapshot or at == address.snapshot:
+        return at, ""
+    if at:
+        return at, address.snapshot
     if parse_times(f"{address.snapshot}:{address.name[:2]}"):
         raise InvalidRequest(f"{str(address)!r} is ambiguous. Pass a time that contains a colon with --at.")
-    return address.snapshot
+    return address.snapshot, ""
 
 
 def _find_damaged_newer_versions(repository: Repository, selected: VersionFile, at: str) -> list[str]:
@@ -259,12 +263,27 @@ def _restore_version(
         _restore_to_directory(selection, Path(target), dry_run, yes)
 
 
-def choose_version(repository: Repository, bucket: str, at: str, cluster: str) -> VersionFile:
-    """Return the version that `at` selects by name or by time, or the newest if `at` is empty."""
+def choose_version(
+    repository: Repository, bucket: str, at: str, cluster: str, snapshot: str = ""
+) -> VersionFile:
+    """Return the version or snapshot that `at` selects by name or by time, or the newest if `at` is empty.
+
+    With `snapshot`, return that snapshot of the selected version.
+    """
+    if snapshot:
+        backup = choose_version(repository, bucket, at, cluster)
+        if (saved := read_snapshot(repository, [backup], snapshot, cluster)) is None:
+            raise InvalidRequest(
+                f"Version {backup.name} has no snapshot {snapshot!r}. To select a version, pass either "
+                f"@{snapshot} or --at, but not both."
+            )
+        return saved
     damaged: dict[str, str] = {}
     versions = list(repository.versions(bucket, damaged))
     for reason in damaged.values():
         print_notice(f"skipped: {reason}")
+    if at and (saved := read_snapshot(repository, versions, at, cluster)) is not None:
+        return saved
     times = parse_times(at) if at else ()
     if times and not any(at in (entry.name, entry.version.snapshot) for entry in versions):
         chosen = select_version(versions, bucket, until=times[-1].timestamp(), cluster=cluster)
@@ -276,7 +295,7 @@ def choose_version(repository: Repository, bucket: str, at: str, cluster: str) -
         if not at or times:
             raise
         error.next_step = (
-            "The value of --at must be a version from `backup list` or a time such as '2026-11-23 18:30'."
+            "Name a version or a snapshot from `backup list`, or pass --at a time such as '2026-11-23 18:30'."
         )
         raise
 

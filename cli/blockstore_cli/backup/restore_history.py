@@ -22,12 +22,14 @@ from blockstore_cli.settings import settings
 from blockstore_cli.timestamps import format_timestamp
 
 
-def open_history(files: Repository, selected: VersionFile, *, with_locks: bool) -> HistoryRestore | None:
+def open_history(
+    files: Repository, selected: VersionFile, *, with_locks: bool, with_snapshots: bool = False
+) -> HistoryRestore | None:
     """Return the history in a backup, or say why the backup of a versioned bucket has none."""
     version, reason = selected.version, "The release that made it saved no history."
     try:
         if version.companion:
-            return HistoryRestore(files, selected, with_locks=with_locks)
+            return HistoryRestore(files, selected, with_locks=with_locks, with_snapshots=with_snapshots)
     except PERMANENT_ERRORS as error:
         reason = f"Its history is missing or damaged: {error}"
     if version.versioning:
@@ -57,6 +59,8 @@ def restore_history(history: HistoryRestore, selected: VersionFile, bucket: str)
         if RULES not in fetch_volume_settings(volume):  # They show which versions may have expired.
             restore_rules(volume, selected, print_notice)
         restore_quota(volume, selected, print_notice, is_new=is_new)
+    for snapshot, problem in history.problems.items():
+        print_notice(f"not restored: {bucket}@{escape_name(snapshot)}: {problem}")
     for key, error in damaged:
         print_notice(f"not restored: {escape_name(name_object_key(key))}: {error}")
     n_objects = version.n_keys - sum(is_current_object(key) for key, _ in damaged)
@@ -86,7 +90,7 @@ class RebuiltHistories:
         for backup in backups:
             if backup.path not in self._opened:
                 self._opened[backup.path] = history = open_history(
-                    self._files, backup, with_locks=self._with_locks
+                    self._files, backup, with_locks=self._with_locks, with_snapshots=True
                 )
                 if history is not None and history.binds_until:
                     print_notice(describe_binding(history, backup.version.name))

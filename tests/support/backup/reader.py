@@ -104,6 +104,10 @@ class IndependentReader:
         ]
         return max(later, key=lambda version: version["taken"], default=top)
 
+    def snapshot(self, volume, name):
+        [path] = [entry[4] for entry in self.newest(volume)["snapshots"] if entry[0] == name]
+        return msgpack.unpackb(EncryptedFile(self.path / path, self.data_key).frame(44))
+
     def items(self, version):
         """Yield each key with its metadata and a function that reads its value."""
         seen = set()

@@ -41,7 +41,9 @@ EDITORS_AND_NODES = """
     RetireNames JoinKeys SkipSequences ChangeSetting ChangeVersions StageSlice AppendStaged
 """
 WRITERS = "ChangeArchive RecordArchiveCheck DeleteVolume ChangePolicy SetSchedule"
-WRITERS_AND_NODES = "SnapshotDelete SnapshotHold NoteBackup NoteBackupLocks ChangeExpiry RecordExpiryRun"
+WRITERS_AND_NODES = """
+    SnapshotDelete SnapshotHold SnapshotImport NoteBackup NoteBackupLocks ChangeExpiry RecordExpiryRun
+"""
 """`SnapshotHold` is sent as a release here. The `edit` role may place a hold."""
 ADMINS = """
     SetArchiveAccess ChangeDiskClass ChangePeer ChangeMirror SetSiteRule ListKeyScopes
