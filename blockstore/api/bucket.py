@@ -608,7 +608,7 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
         at: SnapshotSelector,
         prefix: str | None = None,
         to: str | None = None,
-        from_versions: bool = False,
+        from_versions: bool | None = None,
         dry_run: bool = False,
         on_changes: OnChanges | None = None,
         timeout: TimeLimit = OPERATION_SECONDS,
@@ -624,12 +624,12 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
 
         Args:
             names: The name or names of the objects to restore.
-            at: A snapshot name, or a `datetime` that selects the newest snapshot taken at or before that
-                time.
+            at: A snapshot name or a `datetime`. While versioning is enabled, a time selects the versions that
+                were current then, and otherwise the newest snapshot taken at or before it.
             prefix: Restore all objects with this prefix. Use this instead of `names`.
             to: Restore under this name or prefix, and leave the original objects unchanged.
-            from_versions: Restore the versions that were current at the time `at`, instead of a snapshot.
-                Check `is_complete` and `blocked` in the result.
+            from_versions: If True, restore from versions even if they leave part of the state unknown, and
+                check `is_complete` in the result. If False, a time always selects a snapshot.
             dry_run: Report the changes without applying them.
             on_changes: A callback that receives each page of changes.
 
@@ -638,12 +638,12 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
 
         Raises:
             NotFound: The snapshot does not exist, or there are no versions of the objects or of that time.
-            InvalidRequest: `from_versions` is set, but versioning is not enabled or `at` is in the future.
+            InvalidRequest: The versions leave part of the state unknown, and `from_versions` is None. Or it
+                is True, but versioning is not enabled. Or `at` is in the future.
             QuotaExceeded: The copies do not fit in the quota. Raise it and repeat the call.
         """
         plan = plan_restore(names, prefix, to)
-        if from_versions:
-            job = await self._prepare_version_restore(plan, at, timeout)
+        if job := await self._choose_version_restore(plan, at, from_versions, timeout):
             return await job.restore(dry_run=dry_run, on_changes=on_changes)
         return await restore(
             self._session, self._wall, plan, at, dry_run=dry_run, on_changes=on_changes, timeout=timeout
@@ -656,7 +656,7 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
         at: SnapshotSelector,
         prefix: str | None = None,
         to: str | None = None,
-        from_versions: bool = False,
+        from_versions: bool | None = None,
         dry_run: bool = False,
         on_changes: OnChanges | None = None,
         timeout: TimeLimit = OPERATION_SECONDS,
@@ -673,8 +673,7 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
             NotFound: The snapshot does not exist, or a named object exists neither now nor in the snapshot.
         """
         plan = plan_restore(names, prefix, to)
-        if from_versions:
-            job = await self._prepare_version_restore(plan, at, timeout)
+        if job := await self._choose_version_restore(plan, at, from_versions, timeout):
             return await job.restore_missing(dry_run=dry_run, on_changes=on_changes)
         return await restore_missing(
             self._session, plan, at, dry_run=dry_run, on_changes=on_changes, timeout=timeout

@@ -224,19 +224,26 @@ class VersionMethods:
             self._session, plan, start, dry_run=dry_run, on_changes=on_changes, timeout=timeout
         )
 
-    async def _prepare_version_restore(
-        self, plan: ObjectRestorePlan, at: object, timeout: TimeLimit
-    ) -> VersionRestore:
-        """Disabled rules count too, because they may have been enabled since that time."""
+    async def _choose_version_restore(
+        self, plan: ObjectRestorePlan, at: object, from_versions: bool | None, timeout: TimeLimit
+    ) -> VersionRestore | None:
+        """Return the restore from versions, or None if `at` selects a snapshot."""
         from blockstore.client.volume_settings import fetch_setting
         from blockstore.expiry.rules import decode_rules
         from blockstore.objects.versions.rewinding import VersionRestore
 
-        shortest: dict[str, int] = {}
+        is_implied = from_versions is None and isinstance(at, datetime)
+        if not (
+            from_versions or (is_implied and (await self.versioning(timeout=timeout)).state == "enabled")
+        ):
+            return None
+        shortest: dict[str, int] = {}  # Disabled rules count too, because they may have been enabled since.
         for stored in decode_rules(await fetch_setting(self._session, EXPIRY_SETTING, timeout)):
             if days := stored.rule.noncurrent_days:
                 shortest[stored.rule.prefix] = min(days, shortest.get(stored.rule.prefix, days))
-        return VersionRestore(self._session, self._wall, plan, at, shortest, timeout)
+        return VersionRestore(
+            self._session, self._wall, plan, at, shortest, timeout, must_be_complete=is_implied
+        )
 
     async def retain(
         self,

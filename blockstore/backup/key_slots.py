@@ -91,6 +91,11 @@ def _encode(slot: KeySlot) -> bytes:
     return msgspec.json.format(msgspec.json.encode(msgspec.structs.replace(slot, digest=digest))) + b"\n"
 
 
+def removal_path(slot: bytes) -> str:
+    """Return the path of the empty file which records that this key slot was removed."""
+    return f"removed/{hashlib.sha256(slot).hexdigest()}"
+
+
 def repository_of(content: bytes) -> str:
     """Return the ID of the repository that a key slot opens, or "" if the slot is malformed."""
     try:

@@ -10,11 +10,11 @@ import hashlib
 from collections.abc import Callable, Collection, Iterable
 from typing import NamedTuple
 
-from blockstore.backup.key_slots import repository_of
+from blockstore.backup.key_slots import removal_path, repository_of
 from blockstore.errors import Corrupt, InvalidRequest, NotFound
 from blockstore.runtime.object_store import ObjectStore
 
-FOLDERS = ("keys", "packs", "listings", "versions", "sets", "holds", "heirs", "archives")
+FOLDERS = ("keys", "packs", "listings", "versions", "sets", "holds", "heirs", "archives", "removed")
 NAMED_BY_CONTENT = ("packs", "listings")
 
 
@@ -32,8 +32,8 @@ def copy_repository(
 ) -> MirrorResult:
     """Copy the files that `target` lacks from `source`. Nothing is deleted from `target`.
 
-    Without `overrule`, keys are copied only to a new target, and holds only together with their versions.
-    Otherwise an old copy would bring back keys that the target has removed and holds that it has released.
+    A key whose removal the target has recorded is never copied. Without `overrule`, keys are copied only to a
+    new target, and holds only together with their versions, so an old copy brings back no released hold.
 
     Raises:
         NotFound: `source` is not a repository.
@@ -48,10 +48,11 @@ def copy_repository(
     ):
         raise InvalidRequest(f"{target} is a different repository, not a copy of {source}.")
     target.create("README", [source.read("README")])
-    skipped = set[str]()
+    removed = {stored.name for stored in target.list("removed")}
+    skipped = {name for name in keys if removed and removal_path(source.read(name)) in removed}
     if not overrule and next(target.list("packs"), None) is not None:  # without packs, keys may be missing
         held = (stored.name.replace("versions", "holds", 1) for stored in target.list("versions"))
-        skipped = {*keys, *held}
+        skipped |= {*keys, *held}
     copied = _copy(source, target, FOLDERS, on_progress, skipped)
     # A prune that did not know these versions yet may have deleted files that the first pass skipped.
     recopied = (

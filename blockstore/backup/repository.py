@@ -11,6 +11,7 @@
     leave/VOLUME/…                      retired packs, whose data the volume's next run moves
     damaged/SHA256                      this pack was found damaged; no new version may use it
     prints/ID                           the deduplication index (`dedup.py`)
+    removed/DIGEST                      a key slot that was removed, and that no export may bring back
     heirs/CLUSTER                       the histories that a rebuilt cluster continues
     archives/VOLUME/ID                  the manifest of an archived volume (`archive/create.py`)
     locks/ID                            how long Object Lock protects each file (`object_lock.py`)
@@ -49,6 +50,7 @@ from blockstore.backup.key_slots import (
     SALT_BYTES,
     format_recovery_key,
     is_key_slot_intact,
+    removal_path,
     unwrap,
     wrap,
 )
@@ -520,6 +522,7 @@ class Repository:
             raise NotFound(f"key {name!r} in the repository", "key", name)
         if len(slots) == 1:
             raise InvalidRequest(f"Cannot remove {name} because it is the repository's only key.")
+        self.files.create(removal_path(self.files.read(f"keys/{name}")), [b""])
         self.files.delete(f"keys/{name}")
 
     def damaged_key_slots(self) -> Iterator[str]:

@@ -36,7 +36,7 @@ SnapshotSelector = str | datetime
 """A snapshot name, or a time that selects the newest snapshot taken at or before it."""
 
 PAGE_CHANGES = 1_000
-_SAFETY_NAME = re.compile(r"(restore|before-[a-z]+)-[0-9]{8}-[0-9]{6}(-[0-9a-f]+)?")
+_SAFETY_NAME = re.compile(r"(restore|before-(restore|rollback|import|rm))-[0-9]{8}-[0-9]{6}(-[0-9a-f]+)?")
 SAFETY_NAMES_MAX = 100
 """Bound on the names tried for a safety snapshot, and thus on the restores within one second."""
 
@@ -46,7 +46,8 @@ def choose_snapshot(
 ) -> SnapshotRecord:
     """Return the snapshot with the given name, or the newest one taken at or before the given time.
 
-    A naive datetime is interpreted as local time. Raises `NotFound` if no snapshot matches.
+    A time never selects a safety snapshot, whose state a command replaced at once. A naive datetime is
+    interpreted as local time. Raises `NotFound` if no snapshot matches.
     """
     if isinstance(selector, str):
         for record in records:
@@ -61,7 +62,9 @@ def choose_snapshot(
         timestamp = selector.timestamp()
     except (OverflowError, ValueError):
         raise InvalidRequest(f"The time {selector.isoformat(sep=' ')} is out of range.") from None
-    earlier = [record for record in records if record.created <= timestamp]
+    earlier = [
+        record for record in records if record.created <= timestamp and not is_safety_snapshot(record.name)
+    ]
     if not earlier:
         time = format_datetime(selector)
         error = NotFound(f"snapshot of {kind} {volume!r} taken at or before {time}")

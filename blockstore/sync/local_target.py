@@ -70,10 +70,12 @@ def is_folder_marker(name: str, size: int) -> bool:
 class TargetDirectory:
     """Writes files below one directory. A context manager; use from one thread."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, permissions: int = 0o777) -> None:
+        """`permissions` limits those of new files and directories, in addition to the umask."""
         check_target(directory)
+        self._permissions = permissions
         try:
-            directory.mkdir(parents=True, exist_ok=True)
+            directory.mkdir(permissions, parents=True, exist_ok=True)
             self._root = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         except OSError as error:
             raise target_error(directory, error) from error
@@ -92,7 +94,9 @@ class TargetDirectory:
         if parts[:-1] != self._folder:
             self._enter(parts[:-1])
         self._refuse_protected(parts)
-        return PartFile(self._folder_fd, parts[-1], self.directory.joinpath(*parts))
+        return PartFile(
+            self._folder_fd, parts[-1], self.directory.joinpath(*parts), self._permissions & 0o666
+        )
 
     def remove(self, parts: tuple[str, ...]) -> None:
         """Delete a file and any parent directories that become empty. Raise `InvalidRequest` on failure."""
@@ -120,7 +124,7 @@ class TargetDirectory:
             try:
                 self._refuse_protected(folder[:depth])
                 with suppress(FileExistsError):
-                    os.mkdir(part, dir_fd=parent_fd)
+                    os.mkdir(part, self._permissions, dir_fd=parent_fd)
                 child_fd = os.open(part, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent_fd)
             except OSError as error:
                 raise target_error(self.directory.joinpath(*folder[:depth]), error) from error
@@ -143,8 +147,8 @@ class TargetDirectory:
 class PartFile:
     """A temporary file that `finish` renames into place. Leaving the context earlier deletes it."""
 
-    def __init__(self, folder_fd: int, name: str, path: Path) -> None:
-        self.path = path
+    def __init__(self, folder_fd: int, name: str, path: Path, mode: int) -> None:
+        self.path, self._mode = path, mode
         self._name, self._part = name, PART_PREFIX + secrets.token_hex(8)
         self._folder = os.dup(folder_fd)
 
@@ -179,7 +183,9 @@ class PartFile:
         try:
             check_replaceable(str(self.path))
             replaced = stat_regular_file(self._name, self._folder)
-            self._fd = os.open(self._part, flags, 0o666 if replaced is None else 0o600, dir_fd=self._folder)
+            self._fd = os.open(
+                self._part, flags, self._mode if replaced is None else 0o600, dir_fd=self._folder
+            )
             if replaced is not None:
                 inherit_permissions(self._fd, self.path, replaced)
         except BaseException as error:  # Includes Ctrl-C, which may arrive after the file was created.

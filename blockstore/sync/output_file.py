@@ -41,24 +41,27 @@ class StagedOutput(NamedTuple):
 
 
 @contextmanager
-def open_output(path: StrPath, *, force: bool = False) -> Generator[BinaryIO]:
+def open_output(path: StrPath, *, force: bool = False, mode: int = 0o666) -> Generator[BinaryIO]:
     """Open `path` for writing from its start. See `stage_output` for the arguments."""
     # A temporary file may already belong to another user, who could replace its name with a link.
     with (
-        stage_output(path, force=force) as staged,
+        stage_output(path, force=force, mode=mode) as staged,
         open(staged.path if staged.descriptor is None else os.dup(staged.descriptor), "wb") as file,
     ):
         yield file
 
 
 @contextmanager
-def stage_output(path: StrPath, *, force: bool = False, private: bool = False) -> Generator[StagedOutput]:
+def stage_output(
+    path: StrPath, *, force: bool = False, private: bool = False, mode: int = 0o666
+) -> Generator[StagedOutput]:
     """Yield the file to write to, and move it to `path` if it is temporary and the block succeeds.
 
     Args:
         path: The target. Errors name it instead of the temporary file.
         force: Replace a file that this user may not write to, if its directory allows that.
         private: The caller sets the mode and owner. Until then, only this user can open a temporary file.
+        mode: The permissions of a new file, before the umask.
     """
     path = os.fspath(path)
     try:
@@ -77,7 +80,7 @@ def stage_output(path: StrPath, *, force: bool = False, private: bool = False) -
     try:
         try:
             flags = os.O_RDWR | os.O_CREAT | os.O_EXCL
-            descriptor = os.open(temp_path, flags, 0o600 if existing or private else 0o666)
+            descriptor = os.open(temp_path, flags, 0o600 if existing or private else mode)
         except OSError as error:
             if not is_writable or error.errno not in _NO_NEW_FILE:
                 raise

@@ -123,9 +123,8 @@ class MirrorMethods(StoreBase):
             remote: The name of the volume at the peer. Defaults to `name`.
             every: The interval between cycles, in seconds.
             policy: The storage policy of a new local volume. Defaults to this store's default policy.
-            delete_snapshots_after: Delete a copied snapshot this many seconds after the primary has, and let
-                a reused name mean the newest snapshot. `math.inf` turns this off, as it is for a new mirror.
-                None keeps the current setting.
+            delete_snapshots_after: Delete a copied snapshot this many seconds after the primary has.
+                `math.inf` turns this off, as it is for a new mirror. None keeps the current setting.
 
         Raises:
             NotFound: The peer or its volume does not exist.

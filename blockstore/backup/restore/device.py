@@ -46,7 +46,7 @@ def write_to_stream(spans: Iterator[tuple[int, bytes]], n_bytes: int, out: Binar
 def write_to_file(spans: Iterator[tuple[int, bytes]], n_bytes: int, path: Path, on_progress: OnStep) -> None:
     """Write the device to a path. Long runs of zeros become holes, but only in a regular file."""
     try:
-        with open_output(path) as file:
+        with open_output(path, mode=0o600) as file:
             if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):  # Seeking on a disk would leave old data.
                 write_to_stream(spans, n_bytes, file)
                 on_progress(0, n_bytes)

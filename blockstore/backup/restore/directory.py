@@ -25,6 +25,8 @@ from blockstore.sync.local_target import TargetDirectory, is_folder_marker, unsa
 class DirectoryRestore:
     """Restores objects as files under `target`. Each file appears atomically.
 
+    Objects have no permissions, so only this user can read new files.
+
     Objects that are corrupt or whose names cannot be stored are skipped, and listed in `problems`.
     """
 
@@ -55,7 +57,7 @@ class DirectoryRestore:
 
     def run(self, on_replacing: Callable[[Path], None] = lambda path: None) -> None:
         """Write the files that are missing or differ from the backup."""
-        with TargetDirectory(self._target) as directory:
+        with TargetDirectory(self._target, permissions=0o700) as directory:
             differing = self._find_differing(self.list_files(), lambda item: self._on_progress(1, item.size))
             self._write_files(differing, directory, on_replacing)
 

@@ -59,7 +59,7 @@ async def run_cycle(
         values: A supply of values that is tried before the link, such as a backup.
         progress: Called whenever keys were listed or written.
         delete_snapshots_after: The seconds for which a snapshot outlives its deletion at the source, or None
-            to keep it and its name.
+            to keep it.
         compare: Tried before the mirror keeps a state of which the two sides share no snapshot.
 
     Raises:

@@ -62,10 +62,9 @@ async def follow_snapshots(
             )
     local = await apply(retention.plan_deletions(deletable, delay_seconds, now))
     renamed: dict[str, str] = {}
-    if delay_seconds is not None:
-        for renames in retention.plan_renames(listing.snapshots, local):
-            await apply(renames)
-            renamed |= {rename.old.name: rename.new.name for rename in renames if rename.new}
+    for renames in retention.plan_renames(listing.snapshots, local):
+        await apply(renames)
+        renamed |= {rename.old.name: rename.new.name for rename in renames if rename.new}
     return renamed
 
 

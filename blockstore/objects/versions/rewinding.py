@@ -78,7 +78,10 @@ class VersionRestore:
         at: object,
         noncurrent_days: Mapping[str, int],
         timeout: TimeLimit,
+        *,
+        must_be_complete: bool = False,
     ) -> None:
+        self._must_be_complete = must_be_complete
         if not isinstance(at, datetime):
             raise InvalidRequest(f"A restore from versions needs a time (datetime), not {at!r}.")
         self._session, self._wall, self._plan, self._at, self._timeout = session, wall, plan, at, timeout
@@ -102,6 +105,7 @@ class VersionRestore:
 
     async def restore(self, *, dry_run: bool, on_changes: OnChanges | None) -> Restored:
         await self._examine()
+        await self._refuse_unknown_state(only_missing=False)
         safety = ""
         if dry_run:
             await self._apply(0, on_changes, dry_run=True, only_missing=False)
@@ -116,11 +120,29 @@ class VersionRestore:
 
     async def restore_missing(self, *, dry_run: bool, on_changes: OnChanges | None) -> MissingRestoreResult:
         await self._examine()
+        await self._refuse_unknown_state(only_missing=True)
         if dry_run or await self._check_changes(only_missing=True):
             await self._apply(0, on_changes, dry_run=dry_run, only_missing=True)
         return MissingRestoreResult(
             "", self._counts["added"], tuple(self._differing), tuple(self._blocked), *self._doubts()
         )
+
+    async def _refuse_unknown_state(self, *, only_missing: bool) -> None:
+        """Protect a caller who did not ask for versions, and so will not check `is_complete`."""
+        if not self._must_be_complete:
+            return
+        async for _ in self._plan_batches(0, only_missing=only_missing):
+            pass
+        if not self._doubts()[2]:
+            error = InvalidRequest(
+                f"The versions in bucket {self._session.name!r} do not show the whole state of "
+                f"{format_datetime(self._at)}. Nothing was changed."
+            )
+            error.next_step = (
+                "Pass from_versions=True to restore what they show, or from_versions=False to restore the "
+                "last earlier snapshot."
+            )
+            raise error
 
     def _doubts(self) -> tuple[tuple[str, ...], tuple[str, ...], bool]:
         survey = self._survey
@@ -147,7 +169,7 @@ class VersionRestore:
             error = NotFound(
                 f"version in bucket {session.name!r} from {format_datetime(self._at)} or earlier"
             )
-            error.next_step = "Check the time, or restore from a snapshot."
+            error.next_step = "Check the time, name a snapshot, or pass --deleted (`undelete` in Python)."
             raise error
         if not survey.was_versioned:
             self._warnings.append(

@@ -38,7 +38,7 @@ from blockstore_cli.address import (
     parse_writable_address,
     resolve_destination,
 )
-from blockstore_cli.backup.replaced_files import confirm_replacing, report_replacing
+from blockstore_cli.backup.replaced_files import confirm_replacing, refuse_replacing, report_replacing
 from blockstore_cli.backup.restore_device import restore_device
 from blockstore_cli.backup.restore_history import describe_binding, open_history, restore_history
 from blockstore_cli.backup.restore_tree import restore_tree
@@ -120,8 +120,8 @@ def restore(
     BUCKET@VERSION:[NAME] is an alternative to --at. BUCKET@SNAPSHOT:[NAME] reads the newest snapshot of that
     name, or with --at, the one that this version had.
 
-    Before it replaces local files, the command asks at a
-    terminal. Without a terminal, it replaces them and prints their names.
+    Replacing local files needs a confirmation or --yes. Only you can read the new files and directories,
+    except that those of a file tree get their stored permissions.
 
     Restoring a folder to its original location deletes objects that were added after the backup. The command
     first saves the current state in a snapshot.
@@ -307,7 +307,7 @@ def _restore_to_directory(selection: ObjectSelection, target: Path, dry_run: boo
     """Restore objects as files under `target`, and report those that were skipped."""
     progress = ProgressLine("restored", *selection.totals())
     job = DirectoryRestore(selection, target, progress.advance)
-    confirm_replacing(job.list_replaced(), yes=yes, dry_run=dry_run)
+    may_replace = confirm_replacing(job.list_replaced(), yes=yes, dry_run=dry_run)
     if dry_run:
         for item in job.list_files():
             print_result(
@@ -315,7 +315,7 @@ def _restore_to_directory(selection: ObjectSelection, target: Path, dry_run: boo
             )
             progress.advance(1, item.size)
     else:
-        job.run(report_replacing)
+        job.run(report_replacing if may_replace else refuse_replacing)
     progress.end()
     _report_and_exit(
         job.problems, f"{'Would restore' if dry_run else 'Restored'} {progress.summary()}", progress

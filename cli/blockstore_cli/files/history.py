@@ -153,7 +153,7 @@ missing_option = click.option(
         "blockstore restore docs:2026/report.pdf --at monday",
         "blockstore restore -r docs:2026/ --at '2026-11-23 18:30' --to found/",
         "blockstore restore -r --missing docs:2026/ --at monday",
-        "blockstore restore -r docs:2026/ --at 'yesterday 14:00' --from-versions",
+        "blockstore restore -r docs:2026/ --at 'yesterday 14:00'",
         "blockstore restore docs:2026/report.pdf --version 000000000000002a",
         "blockstore restore -r --deleted docs:2026/ --since yesterday",
     ),
@@ -164,8 +164,8 @@ missing_option = click.option(
     "at",
     metavar="WHEN",
     help=(
-        "Snapshot to restore from. WHEN is a snapshot name or a date and time. A time selects the last "
-        "snapshot taken up to then."
+        "State to restore. WHEN is a snapshot name or a date and time. A time selects the versions of that "
+        "time while versioning is enabled, and otherwise the last snapshot taken up to then."
     ),
 )
 @click.option("-r", "--recursive", is_flag=True, help="Restore all objects under BUCKET:NAME.")
@@ -177,7 +177,7 @@ missing_option = click.option(
 @click.option(
     "--from-versions",
     is_flag=True,
-    help="Restore the versions that were current at the time of --at, instead of a snapshot.",
+    help="Fail instead of using a snapshot if versioning is not enabled.",
 )
 @missing_option
 @version_option
@@ -209,7 +209,7 @@ def restore(
     that it did not restore.
 
     In a versioned bucket, --version makes a copy of that version current. --deleted does so for every deleted
-    object that matches, and never overwrites an object. --from-versions restores the state of any time. It
+    object that matches, and never overwrites an object. --at restores the state of any time. It
     exits with 74 if deleted or expired versions leave part of that state unknown.
     """
     if (at is not None) + (version is not None) + deleted != 1:
@@ -228,9 +228,15 @@ def restore(
     if at is not None:
         from blockstore_cli.files.rewinding import restore_from_versions
 
-        (restore_from_versions if from_versions else _restore_from_snapshot)(
-            address, at, to, recursive=recursive, missing=missing, dry_run=dry_run, yes=yes
-        )
+        with settings().open() as store:
+            bucket = store.bucket(address.bucket)
+            from_versions = from_versions or (
+                bucket.versioning().state == "enabled"
+                and not isinstance(parse_snapshot_or_time(bucket, at), str)
+            )
+            (restore_from_versions if from_versions else _restore_from_snapshot)(
+                bucket, address, at, to, recursive=recursive, missing=missing, dry_run=dry_run, yes=yes
+            )
         return
     from blockstore_cli.files.versions import restore_deleted, restore_version
 
@@ -243,6 +249,7 @@ def restore(
 
 
 def _restore_from_snapshot(
+    bucket: blockstore.Bucket,
     address: ObjectAddress,
     at: str,
     to: str | None,
@@ -252,64 +259,39 @@ def _restore_from_snapshot(
     dry_run: bool,
     yes: bool,
 ) -> None:
-    with settings().open() as store:
-        bucket = store.bucket(address.bucket)
-        restore_point = parse_snapshot_or_time(bucket, at)
-        options = ["-r"] * recursive + ["--missing"] * missing + ([] if to is None else ["--to", to])
-        _suggest_versions(bucket, restore_point, ["restore", *options, str(address), "--at", at])
-        if (
-            recursive
-            and address.name
-            and _is_single_object(
-                bucket, bucket.at(restore_point), address, deletes=to is None and not missing
-            )
-        ):
-            recursive = False
-            to = None if to is None else to + object_basename(address.name)
-        names, prefix = (None, as_folder(address.name)) if recursive else (address.name, None)
-        if missing:
-            _restore_missing(bucket, names, prefix, restore_point, to, dry_run=dry_run)
-            return
-        compared = ProgressLine("compared", 0, 0)
-        show = make_change_printer(settings()) if dry_run else make_progress_callback(compared)
-        preview = bucket.restore(names, prefix=prefix, at=restore_point, to=to, dry_run=True, on_changes=show)
-        compared.end()
-        n_changes = preview.added + preview.changed + preview.removed
-        if preview.added or preview.changed:
-            from blockstore_cli.volumes.expiry_notice import warn_of_expiry
+    restore_point = parse_snapshot_or_time(bucket, at)
+    if (
+        recursive
+        and address.name
+        and _is_single_object(bucket, bucket.at(restore_point), address, deletes=to is None and not missing)
+    ):
+        recursive = False
+        to = None if to is None else to + object_basename(address.name)
+    names, prefix = (None, as_folder(address.name)) if recursive else (address.name, None)
+    if missing:
+        _restore_missing(bucket, names, prefix, restore_point, to, dry_run=dry_run)
+        return
+    compared = ProgressLine("compared", 0, 0)
+    show = make_change_printer(settings()) if dry_run else make_progress_callback(compared)
+    preview = bucket.restore(names, prefix=prefix, at=restore_point, to=to, dry_run=True, on_changes=show)
+    compared.end()
+    n_changes = preview.added + preview.changed + preview.removed
+    if preview.added or preview.changed:
+        from blockstore_cli.volumes.expiry_notice import warn_of_expiry
 
-            warn_of_expiry(bucket, (prefix or address.name) if to is None else to, is_prefix=recursive)
-        if dry_run or not n_changes:
-            print_result(
-                restore_to_json(preview), f"{describe_restore_preview(preview)} Nothing was changed."
-            )
-            return
-        confirm(f"{describe_restore_preview(preview)} Continue", yes)
-        progress = ProgressLine("restored", n_changes, 0)
-        result = bucket.restore(
-            names, prefix=prefix, at=restore_point, to=to, on_changes=make_progress_callback(progress)
-        )
-        progress.end()
+        warn_of_expiry(bucket, (prefix or address.name) if to is None else to, is_prefix=recursive)
+    if dry_run or not n_changes:
+        print_result(restore_to_json(preview), f"{describe_restore_preview(preview)} Nothing was changed.")
+        return
+    confirm(f"{describe_restore_preview(preview)} Continue", yes)
+    progress = ProgressLine("restored", n_changes, 0)
+    result = bucket.restore(
+        names, prefix=prefix, at=restore_point, to=to, on_changes=make_progress_callback(progress)
+    )
+    progress.end()
     undo = ObjectAddress(address.bucket, address.name if to is None else to)
     options = ["-r"] if recursive else []
     report_restore(result, ["restore", *options, str(undo), "--at", result.safety])
-
-
-def _suggest_versions(bucket: blockstore.Bucket, at: SnapshotSelector, words: Sequence[str]) -> None:
-    """Raise NotFound if no snapshot matches, and point out that a versioned bucket needs none for a time."""
-    if isinstance(at, str) or bucket.versioning().state == "off":
-        bucket.at(at)
-        return
-    command = escape_name(format_undo_command([*words, "--from-versions"]))
-    advice = f"The bucket's versions give a more exact state. To restore that, run:\n  {command}"
-    try:
-        snapshot = bucket.at(at)
-    except NotFound as error:
-        error.next_step = f"The bucket keeps versions, so pass --version or --deleted, or run:\n  {command}"
-        raise
-    print_notice(
-        f"This time selects snapshot @{snapshot.name} of {format_timestamp(snapshot.created)}. {advice}"
-    )
 
 
 def _restore_missing(

@@ -1,4 +1,4 @@
-"""`restore --from-versions`: restoring objects to any time from their versions."""
+"""`restore --at TIME` in a versioned bucket: restoring objects to any time from their versions."""
 
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ from blockstore_cli.volumes.expiry_notice import warn_of_expiry
 
 
 def restore_from_versions(
+    bucket: blockstore.Bucket,
     address: ObjectAddress,
     at: str,
     to: str | None,
@@ -45,34 +46,32 @@ def restore_from_versions(
     source = f"the versions of {format_timestamp(time.timestamp())}"
     name, prefix = (None, as_folder(address.name)) if recursive else (address.name, None)
     target = ObjectAddress(address.bucket, (prefix or address.name) if to is None else to)
-    with settings().open() as store:
-        bucket = store.bucket(address.bucket)
-        method = bucket.restore_missing if missing else bucket.restore
-        restore = partial(method, name, prefix=prefix, at=time, to=to, from_versions=True)
-        compared = ProgressLine("compared", 0, 0)
-        result = restore(
-            dry_run=True,
-            on_changes=make_change_printer(settings()) if dry_run else make_progress_callback(compared),
-        )
-        compared.end()
+    method = bucket.restore_missing if missing else bucket.restore
+    restore = partial(method, name, prefix=prefix, at=time, to=to, from_versions=True)
+    compared = ProgressLine("compared", 0, 0)
+    result = restore(
+        dry_run=True,
+        on_changes=make_change_printer(settings()) if dry_run else make_progress_callback(compared),
+    )
+    compared.end()
+    added, changed, removed = _count(result)
+    for warning in result.warnings:
+        print_notice(f"warning: {escape_name(warning)}")
+    if added or changed:
+        warn_of_expiry(bucket, target.name, is_prefix=recursive)
+    preview = (
+        f"Restoring {source} would add {added:,}, change {changed:,} and remove "
+        f"{format_count(removed, 'object')}."
+    )
+    text = f"{preview} Nothing was changed." if dry_run else f"There is nothing to restore from {source}."
+    if (added or changed or removed) and not dry_run:
+        confirm(f"{preview}{_describe_unknown(result)} Continue", yes or missing)
+        progress = ProgressLine("restored", added + changed + removed, 0)
+        result = restore(on_changes=make_progress_callback(progress))
+        progress.end()
         added, changed, removed = _count(result)
-        for warning in result.warnings:
-            print_notice(f"warning: {escape_name(warning)}")
-        if added or changed:
-            warn_of_expiry(bucket, target.name, is_prefix=recursive)
-        preview = (
-            f"Restoring {source} would add {added:,}, change {changed:,} and remove "
-            f"{format_count(removed, 'object')}."
-        )
-        text = f"{preview} Nothing was changed." if dry_run else f"There is nothing to restore from {source}."
-        if (added or changed or removed) and not dry_run:
-            confirm(f"{preview}{_describe_unknown(result)} Continue", yes or missing)
-            progress = ProgressLine("restored", added + changed + removed, 0)
-            result = restore(on_changes=make_progress_callback(progress))
-            progress.end()
-            added, changed, removed = _count(result)
-            text = f"Restored {source}: {added:,} added, {changed:,} changed, {removed:,} removed."
-        text += _describe_unknown(result) + ("" if result.is_complete else _suggest_snapshot(bucket, time))
+        text = f"Restored {source}: {added:,} added, {changed:,} changed, {removed:,} removed."
+    text += _describe_unknown(result) + ("" if result.is_complete else _suggest_snapshot(bucket, time))
     _report(result, time, text, ["restore", *["-r"] * recursive, str(target), "--at"])
 
 

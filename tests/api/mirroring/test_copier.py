@@ -199,9 +199,9 @@ async def test_named_snapshots_travel_with_name_time_and_content(pair: Pair, buc
         assert await dump(pair.mirror, record.sequence) == await dump(pair.source, record.sequence)
 
     await pair.source.request(SnapshotDelete("monday"), SECONDS)
-    again = await pair.source.request(SnapshotCreate("monday"), SECONDS)
-    assert (await pair.sync()).snapshots[0] == f"monday+{again.sequence:x}"
-    assert "monday" in await names(pair.mirror)
+    await pair.source.request(SnapshotCreate("monday"), SECONDS)
+    assert (await pair.sync()).snapshots[0] == "monday"
+    assert f"monday+{records[0].sequence:x}" in await names(pair.mirror)
 
 
 async def test_a_snapshot_taken_during_a_cycle_is_not_passed_over(

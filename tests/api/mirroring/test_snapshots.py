@@ -110,7 +110,7 @@ async def test_only_copied_snapshots_are_deleted_after_the_delay(sites, days) ->
     assert await munich.holds() == {"held": True, "stays": True, "local": False}
 
 
-async def test_a_reused_name_warns_or_means_the_newest_snapshot(sites) -> None:
+async def test_a_reused_name_means_the_newest_snapshot(sites) -> None:
     berlin, munich = sites
     for day in (b"monday", b"tuesday", b"wednesday"):
         await berlin.delete(*await berlin.holds())
@@ -118,9 +118,7 @@ async def test_a_reused_name_warns_or_means_the_newest_snapshot(sites) -> None:
         await berlin.take("nightly")
         result = await munich.sync()
         [status] = await munich.store.mirrors()
-        assert [name for name, _ in status.renamed] == ["nightly"] * (day == b"tuesday")
-        if day == b"tuesday":
-            await munich.add_mirror(delete_snapshots_after=DAY_SECONDS)
+        assert not status.renamed
     assert result.snapshots[0] == "nightly"
     shown = [("+" in name, await (await munich.bucket.at(name)).get("day")) for name in await munich.holds()]
     assert shown == [(True, b"monday"), (True, b"tuesday"), (False, b"wednesday")]

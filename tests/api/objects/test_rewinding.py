@@ -49,12 +49,36 @@ def rewind(bucket, time, **options):
     return bucket.restore(prefix="d/", at=time, from_versions=True, **options)
 
 
-def test_suggested_command_restores_the_time_and_can_be_undone(command, bucket, tuesday):
+def test_time_selects_the_versions_instead_of_an_older_snapshot(bucket, tuesday):
+    assert bucket.restore(prefix="d/", at=tuesday, from_versions=False, dry_run=True).snapshot == "monday"
+    assert bucket.restore_missing(prefix="d/", at=tuesday).added == 1
+    assert bucket.restore(prefix="d/", at=tuesday).snapshot == ""
+    assert {info.name[2:]: bucket.get(info.name) for info in bucket.list("d/")} == TUESDAY
+
+
+def test_incomplete_versions_are_used_only_on_request(bucket, tuesday):
+    bucket.delete_version("d/old", [each for each in bucket.versions() if each.name == "d/old"][-1].id)
+    attacked = read_objects(bucket)
+    with pytest.raises(InvalidRequest, match="whole state"):
+        bucket.restore(prefix="d/", at=tuesday)
+    assert read_objects(bucket) == attacked
+    assert rewind(bucket, tuesday).unknown == ("d/old",)
+
+
+def test_time_never_selects_a_safety_snapshot(store, wall):
+    bucket = store.create_bucket("plain")
+    bucket.put("x", b"good")
+    bucket.snapshot("before-upgrade-20260101-120000")
+    bucket.put("x", b"bad")
+    assert bucket.rollback(wall.mark()).safety
+    bucket.put("x", b"bad again")
+    bucket.restore("x", at=wall.mark())
+    assert bucket.get("x") == bucket.at(wall.mark()).get("x") == b"good"
+
+
+def test_command_restores_the_time_and_can_be_undone(command, bucket, tuesday):
     attacked, ids = read_objects(bucket), {each.id for each in bucket.versions()}
-    notice = command(
-        "restore", "-r", "docs:d", "--at", tuesday.isoformat(), code=InvalidRequest.exit_code
-    ).err
-    [words] = [shlex.split(line)[1:] for line in notice.splitlines() if "--from-versions" in line]
+    words = ["restore", "-r", "docs:d", "--at", tuesday.isoformat()]
     command(*words, code=InvalidRequest.exit_code)
     assert len(command(*words, "--dry-run", "--json").lines()) == 6
     assert read_objects(bucket) == attacked

@@ -49,13 +49,16 @@ def versions(command: CommandRunner, location: Path) -> list[str]:
     ]
 
 
-def test_import_does_not_restore_a_removed_passphrase(
-    command: CommandRunner, repositories: tuple[Path, Path], new_key: Path
+@pytest.mark.parametrize("verb", ["import", "export"])
+def test_copying_back_does_not_restore_a_removed_passphrase(
+    command: CommandRunner, repositories: tuple[Path, Path], new_key: Path, verb: str
 ) -> None:
     repository, copy = repositories
     command("backup", "key", "add", repository, "new", "--new-key-file", new_key)
     command("backup", "key", "remove", repository, "first", "--yes", "--key-file", new_key)
-    command("backup", "import", repository, "--from", copy)
+    command(
+        "backup", verb, *((repository, "--from", copy) if verb == "import" else (copy, "--to", repository))
+    )
     assert command("backup", "key", "list", repository).out.split() == ["new", "recovery"]
     assert "passphrase" in command("backup", "list", repository, code=77).err
 

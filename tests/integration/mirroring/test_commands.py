@@ -185,13 +185,12 @@ def test_forced_promotion_does_not_need_the_peer(tmp_path, capsys, monkeypatch) 
     assert "is a primary there" not in capsys.readouterr().err
 
 
-def test_sync_reports_a_reused_snapshot_name(sites, run_local) -> None:
+def test_sync_reports_a_name_that_a_local_snapshot_has(sites, run_local) -> None:
     with connect(sites[0]) as there:
         source = there.create_bucket("reused")
-        source.snapshot("pre")
         run_local("mirror add reused --peer berlin")
         assert json.loads(run_local("mirror sync reused --json").out)["renamed"] == []
-        source.delete_snapshot("pre")
+        run_local("snapshot create reused@pre")
         source.put("key", b"new")
         source.snapshot("pre")
         [(original, local)] = json.loads(run_local("mirror sync reused --json").out)["renamed"]
