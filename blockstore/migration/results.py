@@ -23,7 +23,7 @@ class MigratedVolume:
         n_keys: The number of keys that this run wrote or deleted.
         n_bytes: The bytes of values that this run sent.
         was_clone: The source is a clone, and its copy shares no data with the parent's.
-        scheduled_snapshots: The snapshots that a schedule took, which stay behind even if they are held.
+        scheduled_snapshots: The snapshots that a schedule took, which stay behind because they are not held.
         n_unfinished_uploads: The number of unfinished uploads, which stay behind.
         kept_snapshots: The named snapshots that only the target had when this run handed over.
         omitted_snapshots: Those that only the source had, such as the state that an earlier move back kept.

@@ -264,7 +264,7 @@ class VolumeMove:
             self._n_keys,
             self._n_bytes,
             bool(self._view.clone_of),
-            tuple(snapshot.name for snapshot in listing if snapshot.scheduled),
+            tuple(snapshot.name for snapshot in listing if snapshot.scheduled and not snapshot.held),
             await count_uploads(self._source, self._view.volume, REQUEST_SECONDS),
             self._kept,
             self._omitted,

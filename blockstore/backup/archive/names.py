@@ -30,7 +30,7 @@ def is_archive_name(name: str) -> bool:
 
 
 def select_named(snapshots: Iterable[SnapshotRecord]) -> list[SnapshotRecord]:
-    """Return the snapshots that users took. Scheduled and internal ones are not archived."""
+    """Return the snapshots that users took, and held scheduled ones. The others are not archived."""
     return [
         snapshot
         for snapshot in snapshots

@@ -43,10 +43,10 @@ def is_own(snapshot: SnapshotRecord) -> bool:
 
 
 def is_named(snapshot: SnapshotRecord) -> bool:
-    """Return True if the snapshot is a user's, and therefore travels."""
-    name = snapshot.name
+    """Return True if the snapshot is a user's, and therefore travels. A hold makes a scheduled one so."""
+    name, is_rotating = snapshot.name, snapshot.scheduled and not snapshot.held
     return not (
-        snapshot.scheduled or is_own(snapshot) or is_temporary_snapshot(name) or _BACKUP_NAME.fullmatch(name)
+        is_rotating or is_own(snapshot) or is_temporary_snapshot(name) or _BACKUP_NAME.fullmatch(name)
     )
 
 

@@ -96,7 +96,7 @@ def create(name: str, repository: str, yes: bool, key_file: Path | None) -> None
         files = unlock_repository(repository, key_file)
         check_location(store, volume.view, files)
         snapshots = volume.snapshots()
-        n_scheduled = sum(snapshot.scheduled for snapshot in snapshots)
+        n_scheduled = sum(snapshot.scheduled and not snapshot.held for snapshot in snapshots)
         counts = {"scheduled snapshots": n_scheduled, "unfinished uploads": count_unfinished_uploads(volume)}
         discarded = " and ".join(f"{what} ({count:,})" for what, count in counts.items() if count)
         lost = f"Its {discarded} will be discarded. " if discarded else ""

@@ -15,7 +15,7 @@ from blockstore.migration.stages_driver import VolumeMove
 from blockstore.objects.multipart import MultipartUploads
 from tests.support.command_line import command as command
 from tests.support.store.migration import describe, fill
-from tests.support.waiting import LIMIT_SECONDS
+from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 
 def test_every_kind_moves_there_and_back(source, target) -> None:
@@ -148,3 +148,24 @@ def test_command_and_its_access_key_commands(source, tmp_path, command) -> None:
     assert command(*move).json()["access_key_commands"] == []
     with blockstore.open(tmp_path / "new store") as store:
         assert store.access_key("app") == key
+
+
+@pytest.mark.parametrize("is_held_late", [False, True])
+def test_held_scheduled_snapshot_is_never_left_behind(source, target, is_held_late) -> None:
+    bucket = source.create_bucket("data")
+    bucket.put("key", b"trained on")
+    source.set_schedule("data", "daily=7")
+    wait_until(bucket.snapshots)
+    [name] = [snapshot.name for snapshot in bucket.snapshots()]
+    bucket.put("key", b"later")
+    if is_held_late:
+        source.migrate(target)
+    bucket.hold_snapshot(name)
+    if is_held_late:
+        with pytest.raises(blockstore.PreconditionFailed, match=name):
+            source.migrate(target, finish=True)
+        bucket.put("key", b"still writable")
+        return
+    [volume] = source.migrate(target, finish=True).volumes
+    copy = target.bucket("data").at(name)
+    assert (copy.get("key"), copy.held, volume.scheduled_snapshots) == (b"trained on", True, ())
