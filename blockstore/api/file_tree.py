@@ -414,7 +414,7 @@ class FileTree(QuotaVolume["FileTree"]):
 
         Links, modes, owners, times and extended attributes are preserved. The copy as a whole is not atomic.
         If it is interrupted, call this method again to finish it. If the source's file system cannot hold
-        POSIX ACLs, the copy removes the ACLs of the entries that it updates, and issues a `UserWarning`.
+        POSIX ACLs, existing entries keep their ACLs.
 
         Args:
             source: The local directory.

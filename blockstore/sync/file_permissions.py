@@ -62,6 +62,15 @@ def _strip_flags(entry: str) -> str:
     return re.sub(r"(:allow|:deny),[^:]*", r"\1", entry)
 
 
+def lacks_acl_support(file: int | str) -> bool:
+    """Return True if a local file cannot have POSIX ACLs. That includes every symbolic link."""
+    try:
+        get_xattr(file, ACCESS_ACL)
+    except OSError as error:
+        return error.errno in (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
+    return False
+
+
 def has_custom_macos_acl(path: str) -> bool:
     """Return True for more than the entry with which macOS protects standard folders, such as Documents."""
     return any(not entry.endswith(":everyone:12:deny:delete") for entry in read_macos_acl(path))

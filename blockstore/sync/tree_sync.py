@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import stat
-import warnings
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -32,7 +31,6 @@ from blockstore.sync.protected import (
     warn_spared,
     why_protected,
 )
-from blockstore.sync.removed_acls import RemovedAcls
 from blockstore.sync.synchronizer import ComparisonResult, SyncChange, SyncPlanner, sync_steps
 from blockstore.sync.tree_comparison import TreeComparison
 from blockstore.sync.upload import UploadTarget as TreeToFill
@@ -69,21 +67,14 @@ def upload_directory(
     local_path, path, selection = os.fspath(source), path_text(target), build_selection(rules, names)
     if delete or replace:
         path = resolve_target(path, tree)
-    removed_acls = RemovedAcls()
     arguments = tree, local_path, path, on_progress, on_left_out, selection
-    try:
-        mirror = plan_mirror_upload(*arguments, removed_acls=removed_acls) if delete else None
-        if delete or replace:
-            destroyed = list_destroyed(path, find_upload_changes(tree, local_path, path, selection), mirror)
-            check_uploads(
-                [PlannedCopy(tree, path, local_path, destroyed, selection, list_deleted_last(mirror))]
-            )
-        if mirror is not None:
-            return mirror.execute()
-        return copy_in(*arguments, replace=replace, removed_acls=removed_acls)
-    finally:  # The repetition of a failed copy would no longer find the ACLs.
-        if warning := removed_acls.describe():
-            warnings.warn(warning, stacklevel=4)
+    mirror = plan_mirror_upload(*arguments) if delete else None
+    if delete or replace:
+        destroyed = list_destroyed(path, find_upload_changes(tree, local_path, path, selection), mirror)
+        check_uploads([PlannedCopy(tree, path, local_path, destroyed, selection, list_deleted_last(mirror))])
+    if mirror is not None:
+        return mirror.execute()
+    return copy_in(*arguments, replace=replace)
 
 
 def download_directory(
@@ -250,8 +241,6 @@ def plan_mirror_upload(
     on_progress: OnProgress,
     on_left_out: OnSkipped = raise_on_skipped,
     selection: PathFilter = INCLUDE_ALL,
-    *,
-    removed_acls: RemovedAcls,
 ) -> TreeMirror:
     """Plan to make a tree directory match a local directory.
 
@@ -272,13 +261,11 @@ def plan_mirror_upload(
     def finish(folder: str) -> None:
         if folder or selection.names is None:
             upload_attributes(
-                tree, os.path.join(source, folder), _join_tree_path(target, folder), on_left_out, removed_acls
+                tree, os.path.join(source, folder), _join_tree_path(target, folder), on_left_out
             )
 
     def copy() -> Copied:
-        return copy_in(
-            tree, source, target, on_progress, on_left_out, selection, replace=True, removed_acls=removed_acls
-        )
+        return copy_in(tree, source, target, on_progress, on_left_out, selection, replace=True)
 
     return TreeMirror(planner, extraneous, target, remove, copy, finish)
 

@@ -4,6 +4,8 @@ Contents, links, modes, owners, times and extended attributes are preserved. The
 created in batches, because a commit with hundreds of entries costs little more than a commit with one. Each
 file appears atomically, so an interrupted copy can be repeated. Each target directory is listed once, and
 files that are already up to date are not read again.
+
+A source without POSIX ACLs, such as FAT or macOS, cannot have revoked any, so existing entries keep theirs.
 """
 
 from __future__ import annotations
@@ -28,11 +30,10 @@ from blockstore.sync.change_clock import ChangeClock
 from blockstore.sync.copy_records import CopyRecords
 from blockstore.sync.download import exists_error, hide_temp_path, is_per_file_error, new_temp_name
 from blockstore.sync.entry_filter import EntryFilter
-from blockstore.sync.file_permissions import has_custom_macos_acl
+from blockstore.sync.file_permissions import has_custom_macos_acl, lacks_acl_support
 from blockstore.sync.filter_rules import INCLUDE_ALL, PathFilter
 from blockstore.sync.overlaps import into_itself_error, is_same_file
 from blockstore.sync.protected import STORE_IN_USE, StoreNotCopied, check_source, why_protected
-from blockstore.sync.removed_acls import RemovedAcls, lacks_acl_support
 from blockstore.sync.stable_read import copy_stable, read_small
 from blockstore.sync.tree_comparison import TreeComparison, open_regular
 from blockstore.sync.walker import list_directory
@@ -97,7 +98,6 @@ def copy_in(
     selection: PathFilter = INCLUDE_ALL,
     *,
     replace: bool = False,
-    removed_acls: RemovedAcls,
 ) -> Copied:
     """Copy the contents of the local directory `source` into `target`, which is created if necessary.
 
@@ -109,17 +109,14 @@ def copy_in(
         FileExistsError: A different entry exists in the target and must not be replaced.
     """
     check_source(source)
-    upload = _TreeUpload(
-        tree, on_progress, on_left_out, EntryFilter(selection, source), replace, removed_acls
-    )
+    upload = _TreeUpload(tree, on_progress, on_left_out, EntryFilter(selection, source), replace)
     entries = upload.entries(source)
-    # A new directory has only inherited ACLs, whose removal needs no warning.
-    may_lose_acls = lacks_acl_support(_follow(source)) and tree.exists(target)
+    keeps_acls = lacks_acl_support(_follow(source)) and tree.exists(target)
     tree.mkdir(target, parents=True, exist_ok=True)
     with upload.records:
         upload.fill(source, entries, target.rstrip("/"), upload.open_target(target))
     if not upload.entry_filter.is_only_ancestor(source):
-        upload_attributes(tree, source, target, on_left_out, removed_acls if may_lose_acls else None)
+        upload_attributes(tree, source, target, on_left_out, keeps_acls=keeps_acls)
     upload.entry_filter.report_missing(on_left_out)
     return Copied(upload.n_names, upload.n_bytes)
 
@@ -132,10 +129,9 @@ class _TreeUpload:
         on_left_out: OnSkipped,
         entry_filter: EntryFilter,
         replaces: bool,
-        removed_acls: RemovedAcls,
     ) -> None:
         self._tree, self._on_progress, self._on_skipped = tree, on_progress, on_left_out
-        self.entry_filter, self._replaces, self._removed_acls = entry_filter, replaces, removed_acls
+        self.entry_filter, self._replaces = entry_filter, replaces
         self.records = CopyRecords()
         self._comparison = TreeComparison(tree, self.records, is_upload=True)
         # The first copied path of each hard-linked inode.
@@ -193,8 +189,8 @@ class _TreeUpload:
                 self.fill(entry.path, children, path, self._open_folder(path, previous))
                 is_same = previous is not None and n_before == self.n_names - self._n_equal
                 if previous is None or not is_same or not _has_attributes(previous, entry.path):
-                    removed_acls = self._removed_acls if previous is not None and previous.is_dir() else None
-                    upload_attributes(self._tree, entry.path, path, self._on_skipped, removed_acls)
+                    existed = previous is not None and previous.is_dir()
+                    upload_attributes(self._tree, entry.path, path, self._on_skipped, keeps_acls=existed)
                 else:
                     _report_macos_acl(entry.path, self._on_skipped)
                 self._n_equal += previous is not None
@@ -246,8 +242,9 @@ class _TreeUpload:
                 batch.flush()
                 if not self._replaces:
                     raise exists_error(path)
-                self._replace(entry, path, status, first)
-                self._removed_acls.record(entry.path, status.st_mode, path, previous.xattrs, {})
+                is_same_type = stat.S_IFMT(previous.stat().st_mode) == stat.S_IFMT(status.st_mode)
+                acls = _read_kept_acls(entry.path, previous.xattrs) if is_same_type else {}
+                self._replace(entry, path, status, first, acls)
             else:
                 self._n_equal += 1
                 _report_macos_acl(entry.path, self._on_skipped)
@@ -275,12 +272,20 @@ class _TreeUpload:
         if status.st_nlink > 1:
             self._hard_link_paths[identity] = path
 
-    def _copy_file(self, file: BinaryIO, path: str) -> int:
+    def _copy_file(self, file: BinaryIO, path: str, acls: Mapping[str, bytes] = {}) -> int:
         return copy_file(
-            self._tree, file, path, on_left_out=self._on_skipped, exclusive=True, clock=self.records.clock
-        )
+            self._tree, file, path, on_left_out=self._on_skipped, exclusive=True, acls=acls,
+            clock=self.records.clock,
+        )  # fmt: skip
 
-    def _replace(self, entry: os.DirEntry[str], path: str, status: os.stat_result, first: str | None) -> None:
+    def _replace(
+        self,
+        entry: os.DirEntry[str],
+        path: str,
+        status: os.stat_result,
+        first: str | None,
+        acls: Mapping[str, bytes],
+    ) -> None:
         """Replace a tree entry atomically through a temporary name. Other hard links keep the old file."""
         folder, hidden = os.path.dirname(path), new_temp_name()
         temp_path = f"{folder}/{hidden}"
@@ -289,10 +294,12 @@ class _TreeUpload:
                 self._tree.link(first, temp_path)
             elif stat.S_ISREG(status.st_mode):
                 with open(entry.path, "rb", 0, opener=open_regular) as file:
-                    self._copy_file(file, temp_path)
+                    self._copy_file(file, temp_path, acls)
             else:
                 new = self._build_special_entry(entry, status)
-                self._tree._create_many(folder or "/", [new._replace(name=hidden)])
+                self._tree._create_many(
+                    folder or "/", [new._replace(name=hidden, xattrs={**new.xattrs, **acls})]
+                )
             with hide_temp_path(path, temp_path):
                 self._tree.rename(temp_path, path)
         except BaseException:
@@ -313,6 +320,7 @@ class _TreeUpload:
         """Update the attributes of a tree entry whose content is up to date."""
         stored, xattrs = existing.stat(), _xattrs(entry.path, entry.path, self._on_skipped, existing.xattrs)
         current = existing.xattrs
+        xattrs |= _read_kept_acls(entry.path, current)
         if current != xattrs and stored.st_nlink > 1:  # Another name may have been updated since the listing.
             current = self._tree.getxattrs(path, follow_symlinks=False)
         if current != xattrs and _can_store(xattrs, entry.path, self._on_skipped):
@@ -320,7 +328,6 @@ class _TreeUpload:
             if removed or xattrs.items() - current.items():
                 changes = plan_xattr_copy(status.st_mode, xattrs, current)
                 self._tree.setxattrs(path, {**changes, **removed}, follow_symlinks=False)
-                self._removed_acls.record(entry.path, status.st_mode, path, current, xattrs)
         if (stored.st_mode, stored.st_uid, stored.st_gid) != (status.st_mode, status.st_uid, status.st_gid):
             self._tree.set_attributes(
                 path, mode=None if entry.is_symlink() else status.st_mode, uid=status.st_uid,
@@ -404,13 +411,14 @@ def copy_file(
     *,
     on_left_out: OnSkipped = raise_on_skipped,
     exclusive: bool = False,
-    removed_acls: RemovedAcls | None = None,
+    acls: Mapping[str, bytes] = {},
     clock: ChangeClock | None = None,
 ) -> int:
     """Copy a newly opened, unbuffered local file to `path` atomically, and return the number of bytes.
 
     `advance` receives the number of newly copied bytes. As in a directory copy, a file that is up to date
-    keeps the extended attributes that its source cannot hold.
+    keeps the extended attributes that its source cannot hold. `acls` are those of a file that the caller
+    will replace with the copy.
 
     Raises:
         FileChanged: The file changed during every attempt to read it.
@@ -423,16 +431,13 @@ def copy_file(
         stored = {} if exclusive else _read_xattrs_if_up_to_date(tree, path, status)
         new = _build_entry(file.fileno(), str(file.name), status, b"", on_left_out, stored)
         kept = {name: value for name, value in stored.items() if not _is_removed(file.fileno(), name)}
-        xattrs = {**kept, **new.xattrs}
-        if not _can_store(xattrs, str(file.name), on_left_out):
-            xattrs = dict(stored)
-        replaced: Mapping[str, bytes] = {}
-        if removed_acls is not None and lacks_acl_support(file.fileno()):
+        if not exclusive and lacks_acl_support(file.fileno()):
             with suppress(FileNotFoundError):
-                replaced = stored or tree.getxattrs(path)
+                acls = _read_kept_acls(file.fileno(), tree.getxattrs(path))
+        xattrs = {**kept, **acls, **new.xattrs}
+        if not _can_store(xattrs, str(file.name), on_left_out):
+            xattrs = {**stored, **acls}
         _put(writer, path, new._replace(xattrs=xattrs, origin=origin), size, exclusive=exclusive)
-    if removed_acls is not None:
-        removed_acls.record(file.fileno(), status.st_mode, path, replaced, xattrs)
     return size
 
 
@@ -526,21 +531,24 @@ def _has_attributes(existing: TreeEntry, source: str) -> bool:
     """Return True if a tree directory is known to have the attributes of the local directory `source`."""
     stored, local, errors = existing.stat(), os.stat(source), list[object]()
     xattrs = _xattrs(source, source, lambda _, error: errors.append(error))
+    xattrs |= _read_kept_acls(source, existing.xattrs)
     return (stored.st_mode, stored.st_uid, stored.st_gid, stored.st_mtime_ns) == (
         local.st_mode, local.st_uid, local.st_gid, clamp_time(local.st_mtime_ns)
     ) and existing.xattrs == xattrs and not errors  # fmt: skip
 
 
 def upload_attributes(
-    tree: UploadTarget, source: str, target: str, on_left_out: OnSkipped, removed_acls: RemovedAcls | None
+    tree: UploadTarget, source: str, target: str, on_left_out: OnSkipped, *, keeps_acls: bool = True
 ) -> None:
-    """Copy the attributes of the local directory `source` to the tree directory `target`."""
+    """Copy the attributes of the local directory `source` to the tree directory `target`.
+
+    A new directory has only inherited ACLs. Without `keeps_acls`, they are removed whatever the source.
+    """
     stored = tree.getxattrs(target)
     new = _build_entry(_follow(source), source, os.stat(source), b"", on_left_out, stored)
-    if changes := plan_xattr_copy(new.mode, new.xattrs, stored):
+    acls = _read_kept_acls(_follow(source), stored) if keeps_acls else {}
+    if changes := plan_xattr_copy(new.mode, {**new.xattrs, **acls}, stored):
         tree.setxattrs(target, changes)
-        if removed_acls is not None:
-            removed_acls.record(_follow(source), new.mode, target, stored, new.xattrs)
     tree.set_attributes(target, mode=new.mode, uid=new.uid, gid=new.gid, ns=(new.atime, new.mtime))
 
 
@@ -576,15 +584,18 @@ def _xattrs(
     return xattrs
 
 
-def _is_removed(file: int | str, name: str) -> bool:
-    """Return True if a local file lacks an unlisted attribute that its file system could hold.
+def _read_kept_acls(source: int | str, stored: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Return the ACLs among the `stored` attributes, or none if `source` could hold ACLs of its own."""
+    acls = {name: stored[name] for name in ACL_NAMES if name in stored}
+    return acls if acls and lacks_acl_support(source) else {}
 
-    ACLs are part of the permissions, which a copy always takes from its source.
-    """
+
+def _is_removed(file: int | str, name: str) -> bool:
+    """Return True if a local file lacks an unlisted attribute that its file system could hold."""
     try:
         get_xattr(file, name)
     except OSError as error:
-        return error.errno == ENOATTR or name in ACL_NAMES
+        return error.errno == ENOATTR
     return False
 
 

@@ -22,7 +22,6 @@ from blockstore.sync.local_names import refuse_conflicts
 from blockstore.sync.overlaps import PlannedCopy, check_downloads, check_uploads, is_same_file
 from blockstore.sync.path_links import is_link, resolve_target
 from blockstore.sync.protected import check_target
-from blockstore.sync.removed_acls import RemovedAcls
 from blockstore.sync.synchronizer import SyncChange
 from blockstore.sync.tree_sync import (
     TreeMirror,
@@ -125,7 +124,6 @@ class TreeCopyPlan:
         self._mirrors: list[TreeMirror] = []
         self._copies: list[PlannedCopy] = []
         self.n_names = self.n_bytes = 0
-        self.removed_acls = RemovedAcls()
 
     @property
     def extraneous(self) -> list[str]:
@@ -232,7 +230,7 @@ class TreeCopyPlan:
             path = resolve_target(path, tree)
         self._plan(path, find_upload_changes(tree, local_path, path, selection))
         arguments = tree, local_path, path, self._on_progress, self._on_skipped, selection
-        mirror = plan_mirror_upload(*arguments, removed_acls=self.removed_acls) if self._deletes else None
+        mirror = plan_mirror_upload(*arguments) if self._deletes else None
         changes = find_upload_changes(tree, local_path, path, selection) if self._replaces else ()
         destroyed = list_destroyed(path, changes, mirror)
         self._copies.append(
@@ -241,7 +239,7 @@ class TreeCopyPlan:
         if mirror is not None:
             self._add(local_path, mirror)
         else:
-            copy = partial(copy_in, *arguments, replace=self._replaces, removed_acls=self.removed_acls)
+            copy = partial(copy_in, *arguments, replace=self._replaces)
             self._jobs.append((local_path, copy))
 
     def _add_upload_over_link(
@@ -261,7 +259,7 @@ class TreeCopyPlan:
             if not source.is_dir():
                 return self._copy_file_in(tree, source, path)
             arguments = tree, local_path, path, self._on_progress, self._on_skipped, selection
-            return copy_in(*arguments, replace=True, removed_acls=self.removed_acls)
+            return copy_in(*arguments, replace=True)
 
         self._jobs.append((local_path, upload))
 
@@ -274,9 +272,7 @@ class TreeCopyPlan:
     def _copy_file_in(self, tree: blockstore.FileTree, source: Path, path: str) -> tuple[int, int]:
         """Upload one local file and return the number of items (1) and bytes copied."""
         with source.open("rb", 0) as file:
-            return 1, copy_file(
-                tree, file, path, self._advance, on_left_out=self._on_skipped, removed_acls=self.removed_acls
-            )
+            return 1, copy_file(tree, file, path, self._advance, on_left_out=self._on_skipped)
 
     def _copy_stream_in(self, tree: blockstore.FileTree, tree_path: TreePathArgument) -> tuple[int, int]:
         """Copy standard input to a file that appears only when it is complete."""

@@ -24,7 +24,7 @@ from blockstore_cli.files.output_streams import open_output_stream
 from blockstore_cli.files.protected_files import protect_own_files
 from blockstore_cli.files.skipped import describe_skipped, exit_if_skipped, report_skipped
 from blockstore_cli.files.sources import is_contents_only
-from blockstore_cli.output import ProgressLine, confirm, print_notice, print_result
+from blockstore_cli.output import ProgressLine, confirm, print_result
 from blockstore_cli.settings import example, settings
 from blockstore_cli.trees.copy_plan import TreeCopyPlan
 from blockstore_cli.trees.overlaps import refuse_deleting_mounts, refuse_local_overlaps
@@ -190,9 +190,6 @@ def _execute(plan: TreeCopyPlan, target: str) -> None:
         raise
     except FileExistsError as error:
         raise target_exists_error(str(error.filename or target)) from error
-    finally:  # The repetition of a failed copy would no longer find the ACLs.
-        if warning := plan.removed_acls.describe():
-            print_notice(f"Warning: {warning}")
 
 
 def _print_totals(plan: TreeCopyPlan, skipped: Sequence[SkippedEntry], *, delete: bool) -> None:
