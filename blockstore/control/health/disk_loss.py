@@ -15,7 +15,7 @@ import msgspec
 from blockstore.codec.messages import FaultTolerance
 from blockstore.codec.wire.disk_messages import DiskDependents
 from blockstore.control.health.observation import volume_name
-from blockstore.control.health.safety import members_digest
+from blockstore.control.health.safety import members_digest, with_clones
 from blockstore.control.health.summary import format_volume_names
 from blockstore.control.state.views import Views
 from blockstore.errors import LastCopy, Unavailable
@@ -94,15 +94,9 @@ def assess_loss(
             journal = ((part.disks, len(part.disks) - 1) for part in volume.journal)
             is_last_copy = _NO_NODE in fault_tolerance_of(journal, singled_out).only_on
             (losing if is_last_copy else unknown).add(volume.volume)
-    all_losing = _with_clones(views, losing)
+    all_losing = with_clones(views, losing)
     n_leaving = sum(answer.n_leaving for answer in answers.values())
-    return DiskLoss(all_losing, _with_clones(views, unknown) - all_losing, n_leaving)
-
-
-def _with_clones(views: Views, volumes: set[VolumeId]) -> frozenset[VolumeId]:
-    """Return the volumes and all clones that may share their chunks."""
-    clones = (clone.volume for clone in views.clones() if any(base.volume in volumes for base in clone.bases))
-    return frozenset(volumes.union(clones))
+    return DiskLoss(all_losing, with_clones(views, unknown) - all_losing, n_leaving)
 
 
 def describe_volumes(views: Views, volumes: Iterable[VolumeId]) -> tuple[str, ...]:

@@ -115,6 +115,12 @@ def _shared_machines(views: Views) -> Mapping[NodeId, NodeId]:
     return {node: min(nodes) for nodes in machines for node in nodes}
 
 
+def with_clones(views: Views, volumes: set[VolumeId]) -> frozenset[VolumeId]:
+    """Return the volumes and all clones that may share their chunks."""
+    clones = (clone.volume for clone in views.clones() if any(base.volume in volumes for base in clone.bases))
+    return frozenset(volumes.union(clones))
+
+
 def members_digest(views: Views) -> int:
     """Return a checksum of the cluster's disks, their nodes, and which nodes share a machine.
 
@@ -271,8 +277,9 @@ class DataSafety:
         return self.tolerance_of(self._views.volume_ids())
 
     def only_on(self, node: NodeId) -> tuple[VolumeId, ...]:
-        """Return the volumes that would permanently lose data if the node never returned."""
-        return self._volumes_where(lambda tolerance: node in tolerance.only_on)
+        """Return the volumes that would permanently lose data if the node never returned, with clones."""
+        volumes = self._volumes_where(lambda tolerance: node in tolerance.only_on)
+        return tuple(sorted(with_clones(self._views, set(volumes)))) if volumes else ()
 
     def is_unfinished(self) -> bool:
         """Return True if repairable fragments are still missing, or if some volume's state is unknown."""

@@ -35,8 +35,10 @@ def test_dead_node_with_last_copy_of_clone_data_is_not_removed() -> None:
         sim_node = case.cluster.node(needed.node)
         case.cluster.kill(sim_node, power=False)
         await trio.sleep(3.0)
-        with pytest.raises(LastCopy):
+        with pytest.raises(LastCopy, match="'kid'"):
             await case.store.remove_node(sim_node.number, timeout=20.0)
+        plan = await case.store.plan_node("remove", sim_node.number, timeout=20.0)
+        assert plan.last_copies == ("Bucket 'x'", "Bucket 'kid'")
         case.cluster.start(sim_node)
         await case.settled()
         assert await case.has_all_values(clone)
