@@ -133,8 +133,8 @@ class Restored(msgspec.Struct, frozen=True, gc=False):
         blocked: The names that a restore from versions skipped, because another client changed them.
         unknown: The names that it left unchanged, because their version of that time may have been deleted.
         warnings: Sentences that say what else the versions cannot show.
-        is_complete: False if a name is unknown, or if the time is beyond an expiry rule or is known to
-            precede versioning.
+        is_complete: False if a name is unknown, or if objects of that time may have left no trace, as
+            `warnings` explains.
     """
 
     snapshot: str

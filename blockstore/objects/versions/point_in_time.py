@@ -93,6 +93,11 @@ class NameHistory:
         """The object that had the name at the time, provided that `is_known`."""
         return None if self._chosen is None or _stamp(self._chosen).is_marker else self._chosen
 
+    @property
+    def has_earlier_version(self) -> bool:
+        """Whether a version or delete marker of that time or earlier exists."""
+        return self._chosen is not None
+
     def is_known(self, survey: TimeSurvey) -> bool:
         """Return False if a destroyed version may have been current at the time."""
         chosen = self._chosen

@@ -100,6 +100,8 @@ class VersionRestore:
             for prefix, days in expiring.items()
         ]
         self._snapshot = 0  # The sequence of the last snapshot before the time.
+        # Whether a name counts as absent only because no version says otherwise, as in every prefix.
+        self._assumes_absence = plan.names is None
         self._counts = Counter[str]()
         self._unknown, self._differing, self._blocked = list[str](), list[str](), list[str]()
 
@@ -145,9 +147,9 @@ class VersionRestore:
             raise error
 
     def _doubts(self) -> tuple[tuple[str, ...], tuple[str, ...], bool]:
-        survey = self._survey
-        may_lack_names = self._plan.names is None and (survey.expiring or survey.precedes_versioning)
-        return tuple(self._unknown), tuple(self._warnings), not (self._unknown or may_lack_names)
+        """Return the unknown names, the warnings, and whether the versions prove the state of that time."""
+        may_lack_objects = self._warnings and self._assumes_absence
+        return tuple(self._unknown), tuple(self._warnings), not (self._unknown or may_lack_objects)
 
     async def _examine(self) -> None:
         """Survey the versions, and refuse a name or a time of which they say nothing."""
@@ -252,8 +254,10 @@ class VersionRestore:
 
     def _choose(self, history: NameHistory, *, only_missing: bool) -> list[_Rewrite]:
         plan, earlier = self._plan, history.earlier
+        is_needed = not (only_missing and plan.to is None and history.current is not None)
+        self._assumes_absence |= is_needed and not history.has_earlier_version
         if not history.is_known(self._survey):
-            if not (only_missing and plan.to is None and history.current is not None):
+            if is_needed:
                 self._unknown.append(name_of(history.key))
         elif plan.to is None:
             return [] if earlier is history.current else [_Rewrite(history.key, history.current, earlier)]

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import time
-from contextlib import suppress
 from typing import Any
 
 import click
 
 import blockstore
+from blockstore.codec.messages import Fact
 from blockstore.ids import DiskId
 from blockstore_cli.output import ProgressLine, print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
 
 POLL_SECONDS = 0.5
+REPAIR_POLLS = 120
+"""Damage is repaired or reported as a loss only after the scrub, so the command waits a minute for either."""
 
 LOSS_CODES = ("data-lost", "volume-damaged", "writes-lost")
 """Health codes of losses that a scrub can miss, because it verifies only the fragments that still exist."""
@@ -25,18 +27,17 @@ def scrub(wait: bool) -> None:
     """Verify the checksums of all stored data now.
 
     Scrubbing also runs automatically every two weeks. Damaged data is repaired from other replicas or
-    fragments. Offline nodes are skipped.
+    fragments. The exit code is 75 if offline nodes were skipped. With --wait, it is 74 if data is lost, and
+    75 if damage is still not repaired a minute after the scrub.
     """
     with settings().open() as store:
         status = store.status()
-        for node in status.nodes:
-            if not node.live:
-                print_notice(f"Skipping the disks of node {node.node}, which is offline.")
+        offline = [node.node for node in status.nodes if not node.live]
+        for node in offline:
+            print_notice(f"Skipping the disks of node {node}, which is offline.")
         started = {disk.disk: disk for disk in store.scrub(begin=True)}
         disks = _wait(store, started) if wait else store.scrub()
-        if wait:
-            with suppress(blockstore.BlockStoreError):  # The scrub has succeeded, so use the earlier status.
-                status = store.status()
+        losses, is_repairing = _wait_for_repair(store, disks) if wait else (_select_losses(status), False)
     found = {disk.disk: _count_found(started.get(disk.disk, disk), disk) for disk in disks}
     n_damaged = sum(found.values())
     report: dict[str, Any] = {
@@ -49,7 +50,6 @@ def scrub(wait: bool) -> None:
         ]
     }  # fmt: skip
     counted = f"{len(disks)} disk{'' if len(disks) == 1 else 's'}"
-    losses = [check for check in status.facts if check.code in LOSS_CODES]
     if not wait:
         print_result(
             report,
@@ -71,6 +71,27 @@ def scrub(wait: bool) -> None:
         print_result(report, f"Scrubbed {counted} and found no damage.")
     for check in losses:
         print_notice(f"{check.code}: {check.what}")
+    if wait and losses:
+        click.get_current_context().exit(blockstore.Corrupt.exit_code)
+    if offline or is_repairing:
+        click.get_current_context().exit(blockstore.Unavailable.exit_code)
+
+
+def _select_losses(status: blockstore.Status) -> list[Fact]:
+    return [check for check in status.facts if check.code in LOSS_CODES]
+
+
+def _wait_for_repair(
+    store: blockstore.Store, disks: list[blockstore.DiskScrub]
+) -> tuple[list[Fact], bool]:
+    """Return the losses, and True if it is still unknown whether the damage on `disks` can be repaired."""
+    for _ in range(REPAIR_POLLS):
+        losses = _select_losses(store.status())
+        if losses or not any(disk.n_damaged for disk in disks):
+            return losses, False
+        time.sleep(POLL_SECONDS)
+        disks = store.scrub()
+    return [], True
 
 
 def _count_found(before: blockstore.DiskScrub, after: blockstore.DiskScrub) -> int:

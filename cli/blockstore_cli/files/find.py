@@ -21,7 +21,7 @@ from blockstore_cli.files.objects import open_reader
 from blockstore_cli.output import print_result
 from blockstore_cli.settings import example, settings
 from blockstore_cli.timestamps import ambiguous_time_error, parse_times
-from blockstore_cli.trees.file_commands import walk_tree
+from blockstore_cli.trees.file_commands import exit_if_vanished, walk_entries
 from blockstore_cli.trees.paths import TreeCommand, open_tree, parse_tree_path
 from blockstore_cli.volumes.kinds import TREE, open_volume
 
@@ -61,15 +61,21 @@ def find(address: str, pattern: str, kind: str | None, newer: str | None) -> Non
     PATH is a folder or directory. The folders of a bucket end in a slash, and never match --newer.
     """
     since = _parse_newer(newer)
+    vanished: list[str] = []
     with settings().open() as store:
         volume_kind, _ = open_volume(store, re.split("[@:/]", address)[0])
-        fetch_entries = _fetch_tree_entries if volume_kind is TREE else _fetch_bucket_entries
-        for entry in fetch_entries(store, address):
+        entries = (
+            _fetch_tree_entries(store, address, vanished)
+            if volume_kind is TREE
+            else _fetch_bucket_entries(store, address)
+        )
+        for entry in entries:
             is_kind = kind is None or entry.file_type == FILE_TYPES[kind]
             is_newer = since is None or (entry.modified is not None and entry.modified > since)
             basename = entry.path.removesuffix("/").rpartition("/")[2]
             if is_kind and is_newer and fnmatch.fnmatchcase(basename, pattern):
                 print_result(entry.report, escape_name(entry.path))
+    exit_if_vanished(vanished)
 
 
 def _parse_newer(newer: str | None) -> float | None:
@@ -83,9 +89,10 @@ def _parse_newer(newer: str | None) -> float | None:
     return times[0].timestamp() if times else None
 
 
-def _fetch_tree_entries(store: blockstore.Store, text: str) -> Iterator[_SearchEntry]:
+def _fetch_tree_entries(store: blockstore.Store, text: str, vanished: list[str]) -> Iterator[_SearchEntry]:
     tree_path = parse_tree_path(text if ":" in text or "/" in text else f"{text}:/")
-    for entry in walk_tree(open_tree(store, tree_path), tree_path.path):
+    tree = open_tree(store, tree_path)
+    for entry in walk_entries(tree, tree.scandir(tree_path.path), vanished):
         info = entry.stat()
         report = {"name": entry.path, "mode": info.st_mode, "size": info.st_size, "modified": info.st_mtime}
         yield _SearchEntry(entry.path, stat.S_IFMT(info.st_mode), info.st_mtime, report)

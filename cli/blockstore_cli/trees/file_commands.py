@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import stat
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 import click
 
@@ -120,6 +120,7 @@ def du(address: str, summarize: bool) -> None:
         return
     argument, counted = _parse_path(address, follows_link=True), ProgressLine("counted", 0, 0)
     seen: set[int] = set()
+    vanished: list[str] = []
     with settings().open() as store:
         tree, tree_path, _ = open_argument(store, argument)
         root_stat = tree.stat(tree_path.path)
@@ -127,7 +128,7 @@ def du(address: str, summarize: bool) -> None:
         sums: list[tuple[str, int, int]] = []
         for entry in entries:
             before = counted.items, counted.bytes
-            for descendant in _walk_entries(tree, [entry]):
+            for descendant in walk_entries(tree, [entry], vanished):
                 is_new = descendant.inode() not in seen
                 seen.add(descendant.inode())
                 counted.advance(1, descendant.stat().st_size if is_new and not descendant.is_dir() else 0)
@@ -143,27 +144,34 @@ def du(address: str, summarize: bool) -> None:
             {"name": name, "names": n_names, "bytes": n_bytes},
             f"{format_size(n_bytes):>9}  {n_names:>11,}  {escape_name(name)}",
         )
+    exit_if_vanished(vanished)
 
 
 def _parse_path(text: str, *, follows_link: bool) -> TreePathArgument | MountedPath:
     return require_mounted(text, follows_link=follows_link) if is_local_path(text) else parse_tree_path(text)
 
 
-def walk_tree(tree: blockstore.FileTree, path: str) -> Iterator[TreeEntry]:
-    """Yield every entry below a directory, depth first, with parents before their children."""
-    return _walk_entries(tree, tree.scandir(path))
-
-
-def _walk_entries(tree: blockstore.FileTree, entries: Iterable[TreeEntry]) -> Iterator[TreeEntry]:
-    """Yield the entries and their descendants. Print a notice for each directory that has vanished."""
+def walk_entries(
+    tree: blockstore.FileTree, entries: Iterable[TreeEntry], vanished: list[str]
+) -> Iterator[TreeEntry]:
+    """Yield the entries and their descendants, depth first. Add directories that are gone to `vanished`."""
     for entry in entries:
         yield entry
         if not entry.is_dir():
             continue
         if (children := list_if_present(tree.scandir, entry.path)) is None:
-            print_notice(f"skipped: {escape_name(entry.path)}: it was renamed or removed meanwhile")
+            vanished.append(entry.path)
         else:
-            yield from _walk_entries(tree, children)
+            yield from walk_entries(tree, children, vanished)
+
+
+def exit_if_vanished(vanished: Sequence[str]) -> None:
+    """Name the directories that a walk skipped, and exit with an error if there are any."""
+    for path in vanished:
+        print_notice(f"skipped: {escape_name(path)}: it was renamed or removed meanwhile")
+    if vanished:
+        print_notice("The result is incomplete. Repeat the command, or read a snapshot.")
+        click.get_current_context().exit(blockstore.Unavailable.exit_code)
 
 
 @click.command("cat", cls=TreeCommand, epilog=example("blockstore fs cat home:/docs/a.txt"))

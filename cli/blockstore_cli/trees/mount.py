@@ -436,7 +436,10 @@ def umount(directory: Path, lazy: bool) -> None:
             f"{escape_name(str(directory))} was unmounted, but some changes were not stored: {cause}."
         )
     if sync_error == errno.ETIMEDOUT:
-        print_notice("The mount did not respond. With --stored-by-fsync, it may still be storing changes.")
+        raise Unavailable(
+            f"{escape_name(str(directory))} was unmounted, but the mount did not confirm that its changes "
+            "are stored."
+        ).with_remedy("Wait until its process has exited, and check what was changed since the last fsync.")
     report, text = (
         {"directory": str(directory), "mounted": False},
         f"Unmounted {escape_name(str(directory))}.",

@@ -296,6 +296,8 @@ def _run_now(bucket: blockstore.Bucket, *, yes: bool) -> None:
         {"name": bucket.name, "dry_run": False, **msgspec.to_builtins(result)},
         expiry_text.describe_pass(bucket.name, result),
     )
+    if result.stopped:
+        click.get_current_context().exit(blockstore.Unavailable.exit_code)
 
 
 def _restore_announced(

@@ -56,14 +56,14 @@ def vanishing(request, tree, before_listing) -> None:
 
 
 def test_find_continues_and_names_the_directory(command, vanishing) -> None:
-    output = command("find", "t:/d", "--type", "f", "--json")
+    output = command("find", "t:/d", "--type", "f", "--json", code=75)
     assert [line["name"] for line in output.lines()] == ["/d/a/f", "/d/c/f"]
     assert "/d/b" in output.err
     command("find", "t:/typo", code=66)
 
 
 def test_du_continues(command, vanishing) -> None:
-    assert command("fs", "du", "-s", "t:/d", "--json").json()["bytes"] == 8
+    assert command("fs", "du", "-s", "t:/d", "--json", code=75).json()["bytes"] == 8
 
 
 def test_walk_does_not_yield_the_directory_as_empty(tree, vanishing) -> None:

@@ -184,6 +184,27 @@ def test_times_around_the_start_of_versioning(wall, store):
     assert read_objects(bucket, "d/") == {"a": b"1", "b": b"1"}
 
 
+def restore_by_command(command, address, time, *options, code):
+    line = ("restore", address, "--at", time.isoformat(), "--from-versions", "--yes", "--json")
+    return command(*line, *options, code=code).json()
+
+
+def test_object_deleted_before_versioning_fails_the_restore(command, wall, store):
+    bucket = store.create_bucket("docs")
+    for name in ("kept", "lost", "recreated"):
+        bucket.put(name, b"1")
+    time = wall.mark()
+    bucket.delete("lost")
+    bucket.delete("recreated")
+    bucket.set_versioning()
+    for name in ("kept", "recreated"):
+        bucket.put(name, b"2")
+    assert restore_by_command(command, "docs:kept", time, code=0)["complete"]
+    assert not restore_by_command(command, "docs:recreated", time, code=74)["complete"]
+    assert not restore_by_command(command, "docs:", time, "-r", code=74)["complete"]
+    assert read_objects(bucket) == {"kept": b"1"}
+
+
 def test_recreated_and_cloned_buckets_do_not_reuse_ids(store):
     def write(bucket):
         return [bucket.put("x", b"1").sequence for _ in range(12)]

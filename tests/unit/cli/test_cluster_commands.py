@@ -267,9 +267,12 @@ def disk(number: int, finished: float, damaged: int = 0, read_bytes: int = 10) -
 def test_scrub_starts_in_background(say: ScriptedCommands) -> None:
     store = ScriptedStore(status=ResultSequence(STATUS), scrub=ResultSequence([disk(1, 0), disk(2, 5)]))
     say.to(store)
-    assert re.search(r"2 disks .*background", say("cluster scrub"))
+    assert re.search(r"2 disks .*background", say("cluster scrub", code=75))
     assert re.findall(r"[Nn]ode (\d+).* offline", say.err) == ["2", "4"]
     assert store.asked[1] == ("scrub", {"begin": True})
+    say.to(
+        ScriptedStore(status=ResultSequence(status(node(1))), scrub=ResultSequence([disk(1, 0), disk(2, 5)]))
+    )
     assert say.json("cluster scrub")["disks"][1] == {
         "disk": 2, "bytes": 100, "read_bytes": 10, "finished": 5, "damaged": 0, "found": 0,
     }  # fmt: skip
@@ -286,12 +289,31 @@ def test_scrub_wait_reports_damage_that_is_already_repaired(say: ScriptedCommand
 def test_scrub_wait_names_losses_that_the_status_reports(say: ScriptedCommands, code, n_damaged) -> None:
     loss = fact(code, severity="danger", subject="photos")
     healthy, lost = status(node(1)), status(node(1), facts=(fact("node-down"), loss))
-    for statuses in ((healthy, lost), (lost, Unavailable("No node responds."))):
-        reports = ResultSequence([disk(1, 0)], [disk(1, 9, n_damaged)])
-        say.to(ScriptedStore(status=ResultSequence(*statuses), scrub=reports))
-        assert "no damage" not in say("cluster scrub --wait")
-        assert say.err.splitlines()[-1] == f"{code}: {loss.what}"
-        assert "node-down" not in say.err
+    reports = ResultSequence([disk(1, 0)], [disk(1, 9, n_damaged)])
+    say.to(ScriptedStore(status=ResultSequence(healthy, lost), scrub=reports))
+    assert "no damage" not in say("cluster scrub --wait", code=74)
+    assert say.err.splitlines()[-1] == f"{code}: {loss.what}"
+    assert "node-down" not in say.err
+
+
+@pytest.mark.parametrize(
+    ("later_status", "n_damaged", "code"),
+    [
+        (status(node(1)), 0, 0),
+        (status(node(1)), 1, 75),
+        (status(node(1), facts=(fact("data-lost", severity="danger"),)), 1, 74),
+        (Unavailable("No node responds."), 1, 75),
+    ],
+    ids=["repaired", "not repaired", "lost", "unknown"],
+)
+def test_scrub_wait_succeeds_only_once_damage_is_repaired(
+    say: ScriptedCommands, monkeypatch, later_status, n_damaged, code
+) -> None:
+    monkeypatch.setattr("time.sleep", lambda _: None)
+    statuses = ResultSequence(status(node(1)), status(node(1)), later_status)
+    reports = ResultSequence([disk(1, 0)], [disk(1, 9, 1)], [disk(1, 9, n_damaged)])
+    say.to(ScriptedStore(status=statuses, scrub=reports))
+    say("cluster scrub --wait", code=code)
 
 
 @pytest.mark.parametrize(
@@ -319,9 +341,10 @@ def test_scrub_wait_reports_damage_after_all_disks_finish(
         waits.clear()
         say.to(
             ScriptedStore(
-                status=ResultSequence(status(node(1))), scrub=ResultSequence(before, before, half, damaged)
+                status=ResultSequence(status(node(1))),
+                scrub=ResultSequence(before, before, half, damaged, [disk(1, 9), disk(2, 8)]),
             )
         )
         printed = say("cluster scrub --wait")
         assert re.search(f"2 disks .*{keys}", printed)
-        assert len(waits) == 2
+        assert len(waits) == 2 + (damaged is over)  # The command also waits for the repair.

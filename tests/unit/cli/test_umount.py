@@ -31,6 +31,14 @@ def test_umount_does_not_stat_mount_point(tmp_path: Path, monkeypatch: pytest.Mo
     assert (requests, unmounted) == ([], [tmp_path])
 
 
+def test_unconfirmed_changes_fail_the_unmount(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    unmounted: list[Path] = []
+    monkeypatch.setattr(mount, "read_tree_device", lambda directory: "0:0")
+    monkeypatch.setattr(mount, "sync_mount", lambda *_: errno.ETIMEDOUT)
+    monkeypatch.setattr(mount, "unmount", lambda directory, lazily: unmounted.append(directory))
+    assert (main.run(["umount", str(tmp_path)]), unmounted) == (75, [tmp_path])
+
+
 def test_busy_mount_does_not_blame_the_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
