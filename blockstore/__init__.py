@@ -39,6 +39,7 @@ if TYPE_CHECKING:
         ArchiveView,
         AuditEvent,
         AuditTrail,
+        BackupOutcome,
         BackupScheduleView,
         BackupView,
         ChunkReport,
@@ -216,6 +217,7 @@ _EXPORT_MODULES = {
     "AuditTrail": "blockstore.codec.messages",
     "ArchiveView": "blockstore.codec.messages",
     "ScheduleView": "blockstore.codec.messages",
+    "BackupOutcome": "blockstore.codec.messages",
     "BackupScheduleView": "blockstore.codec.messages",
     "BackupView": "blockstore.codec.messages",
 }
@@ -227,6 +229,7 @@ __all__ = [
     "Archived",
     "AuditEvent",
     "AuditTrail",
+    "BackupOutcome",
     "BackupScheduleView",
     "BackupView",
     "Batch",

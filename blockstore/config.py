@@ -468,3 +468,7 @@ def read_switch(variable: str, *, default: bool) -> bool:
     if value not in ("", "0", "1"):
         raise InvalidRequest(f"{variable} is {value!r}. Set it to 1 or 0.")
     return value == "1" if value else default
+
+
+BACKUP_RENEW_SECONDS = 60.0
+"""The interval at which a backup run tells the control plane that it is still running."""

@@ -92,9 +92,16 @@ def run_job(job: BackupJob) -> None:
 
 
 def _back_up_all(job: BackupJob, store: Store, repository: Repository) -> list[BlockStoreError]:
-    """Back up all volumes and return the errors that occurred."""
-    results = back_up(store, repository, (), lambda: job.credentials, lambda _: lambda keys, n_bytes: None)
-    return [error for name, result in results if (error := find_backup_error(name, result)) is not None]
+    """Back up all volumes and return their errors. A problem with locks has its own warning, and no retry."""
+    results = back_up(
+        store,
+        repository,
+        (),
+        lambda: job.credentials,
+        lambda _: lambda keys, n_bytes: None,
+        scheduled_as=job.place,
+    )
+    return [error for name, result in results if name and (error := find_backup_error(name, result))]
 
 
 def choose_verify_share(schedule: Schedule, slot: float) -> tuple[int, int]:

@@ -6,7 +6,7 @@ import logging
 import math
 import os
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from datetime import tzinfo
 from typing import Protocol
@@ -27,6 +27,7 @@ from blockstore.backup.plan import choose_snapshot_name, has_resumable_run
 from blockstore.backup.rebuild.sets import list_deleted
 from blockstore.backup.repository import Repository, open_repository
 from blockstore.backup.run import BackupRun
+from blockstore.backup.run_report import ReportTarget, RunReport, name_repository
 from blockstore.backup.set_rights import choose_credentials, fetch_listing
 from blockstore.backup.snapshot_reader import BackupResult, OnProgress
 from blockstore.backup.verify import fetch_affected, schedule_repair
@@ -47,7 +48,15 @@ from blockstore.codec.messages import (
     SnapshotRecord,
     VolumeView,
 )
-from blockstore.errors import BlockStoreError, ConnectionLost, Corrupt, InvalidRequest, NotFound
+from blockstore.errors import (
+    BlockStoreError,
+    ConnectionLost,
+    Corrupt,
+    InvalidRequest,
+    NotFound,
+    PermissionDenied,
+    Unavailable,
+)
 from blockstore.ids import VolumeId
 from blockstore.portability import read_affinity, set_affinity
 from blockstore.s3_client.store import BucketStore
@@ -62,7 +71,7 @@ NICENESS = 10
 """A higher value would starve the backup on a machine that is always busy."""
 
 
-class BackupSource(BlockingHandle, Protocol):
+class BackupSource(BlockingHandle, ReportTarget, Protocol):
     """The methods of the blocking `Store` that a backup uses."""
 
     def buckets(self) -> list[VolumeView]: ...
@@ -110,10 +119,11 @@ def back_up(
     begin: Callable[[str], OnProgress],
     *,
     is_alone: bool = True,
+    scheduled_as: str = "",
     on_notice: Callable[[str], None] = log.warning,
     on_extended: OnProgress = lambda n_files, n_bytes: None,
     on_locked: Callable[[LockResult], None] = lambda result: None,
-) -> Iterator[tuple[str, BackupResult | BlockStoreError]]:
+) -> Generator[tuple[str, BackupResult | BlockStoreError]]:
     """Back up the named volumes, or all, and yield the result of each.
 
     If a pass finds a damaged pack that one of its own versions needs, the whole pass is repeated, so that the
@@ -122,30 +132,69 @@ def back_up(
     other stores count only for damage that this run found, because no later run of this store can repair
     them.
 
-    In a repository with Object Lock, the run ends by extending the locks. A failure to do so is a notice.
+    In a repository with Object Lock, the run ends by extending the locks. An error with the name "" concerns
+    the whole run: the locks were not extended, or the named volumes show different points in time.
+
+    The run reports its outcome to the store. For a scheduled run, whose schedule has the location
+    `scheduled_as`, the node does that.
     """
-    failure: BlockStoreError | None = None
+    location = scheduled_as or name_repository(repository)
+    report, errors = RunReport(store, location, names), list[BlockStoreError]()
+
+    def run_passes() -> Iterator[tuple[str, BackupResult | BlockStoreError]]:
+        on_start = (lambda: None) if scheduled_as else report.start
+        for name, result in _run_passes(
+            store, repository, names, credentials, begin, is_alone, on_notice, location, on_start
+        ):
+            errors.extend(filter(None, [find_backup_error(name, result)]))
+            yield name, result
+
     try:
-        yield from _run_passes(store, repository, names, credentials, begin, is_alone, on_notice)
-    except BlockStoreError as error:  # The existing backups need their locks all the more.
-        failure = error
-    if not isinstance(failure, ConnectionLost):
+        locks = yield from _run_and_lock(store, repository, run_passes, on_notice, on_extended)
+    except BaseException as error:
+        report.abort(error)
+        raise
+    report.finish(select_error(errors) if errors else None)
+    if locks.problem:
+        yield (
+            "",
+            PermissionDenied(locks.problem).with_remedy(
+                "Check the bucket's default retention and the access key's permissions."
+            ),
+        )
+    elif locks.until or locks.is_unknown:
+        on_locked(locks)
+
+
+def _run_and_lock(
+    store: BackupSource,
+    repository: Repository,
+    run_passes: Callable[[], Iterator[tuple[str, BackupResult | BlockStoreError]]],
+    on_notice: Callable[[str], None],
+    on_extended: OnProgress,
+) -> Generator[tuple[str, BackupResult | BlockStoreError], None, LockResult]:
+    """Yield the results of the passes, and then extend the locks."""
+    try:
+        yield from run_passes()
+    except ConnectionLost:
+        raise
+    except BlockStoreError:  # The existing backups need their locks all the more.
         locks = extend_locks(repository, on_extended)
-        packs = {name for name in locks.changed if name.startswith("packs/")}
-        if failure is None and packs and not packs <= repository.damaged_packs().keys():
-            schedule_repair(repository, packs)
-            if fetch_affected(repository, packs):
-                on_notice("Pack files were overwritten. Running the backup again to replace their data.")
-                report_locks(store, repository, locks)
-                yield from _run_passes(store, repository, names, credentials, begin, is_alone, on_notice)
-                locks = extend_locks(repository, on_extended)
         report_locks(store, repository, locks)
         if locks.problem:
             on_notice(f"warning: {locks.problem}")
-        elif locks.until or locks.is_unknown:
-            on_locked(locks)
-    if failure is not None:
-        raise failure
+        raise
+    locks = extend_locks(repository, on_extended)
+    packs = {name for name in locks.changed if name.startswith("packs/")}
+    if packs and not packs <= repository.damaged_packs().keys():
+        schedule_repair(repository, packs)
+        if fetch_affected(repository, packs):
+            on_notice("Pack files were overwritten. Running the backup again to replace their data.")
+            report_locks(store, repository, locks)
+            yield from run_passes()
+            locks = extend_locks(repository, on_extended)
+    report_locks(store, repository, locks)
+    return locks
 
 
 def _run_passes(
@@ -156,11 +205,15 @@ def _run_passes(
     begin: Callable[[str], OnProgress],
     is_alone: bool,
     on_notice: Callable[[str], None],
+    location: str,
+    on_start: Callable[[], None],
 ) -> Iterator[tuple[str, BackupResult | BlockStoreError]]:
     damaged_at_start = damaged = set(repository.damaged_packs())
     for n_passes in range(1, PASSES_MAX + 1):
         completed: set[str] = set()
-        for name, result in _run_pass(store, repository, names, credentials, begin, is_alone, on_notice):
+        for name, result in _run_pass(
+            store, repository, names, credentials, begin, is_alone, on_notice, location, on_start
+        ):
             if isinstance(result, BackupResult):
                 completed.add(result.path)
                 if result.n_versions is not None:
@@ -218,6 +271,8 @@ def _run_pass(
     begin: Callable[[str], OnProgress],
     is_alone: bool,
     on_notice: Callable[[str], None],
+    location: str,
+    on_start: Callable[[], None],
 ) -> Iterator[tuple[str, BackupResult | BlockStoreError]]:
     """Back up the named volumes from one consistent snapshot, and yield the result of each.
 
@@ -243,6 +298,8 @@ def _run_pass(
             listing.check_name(name)
         if selected:
             check_may_back_up(bridge_of(store), views[selected[0]])
+        if listing.is_complete:  # A credential with a scope may not change the status of the whole store.
+            on_start()
         volumes = {name: BackupVolume(bridge_of(store), views[name]) for name in selected}
         failed: dict[str, BlockStoreError] = {}
         snapshot_names = set[str]()
@@ -275,10 +332,18 @@ def _run_pass(
                 follows += [
                     entry for entry in version.follows if entry.taken == math.inf and entry not in follows
                 ]
-                store._note_backup(views[name].volume, str(repository.files), version.taken)
+                store._note_backup(views[name].volume, location, version.taken)
             except BlockStoreError as error:  # only the status is stale; the version exists
                 log.info("backup_status_update_failed volume=%s why=%s", name, error)
             yield name, result
+        if names and len(healthy) > 1 and not snapshots:  # A whole store may be too large to freeze.
+            yield (
+                "",
+                Unavailable(
+                    "The volumes were backed up at different points in time, because their writes could "
+                    "not be paused together."
+                ).with_remedy("Run the backup again, or name fewer volumes."),
+            )
         if selected and not names and listing.is_complete:
             cluster = volumes[selected[0]].cluster
             snapshots_by, backups_by = _fetch_schedules(store)

@@ -234,7 +234,8 @@ WireMessage = (
     | FetchMirrors | Mirrors | ChangePeer | ChangeMirror | RecordMirrorReport | FetchPeerAccess | PeerAccess
     | MuteFact | UnmuteFact | FetchVitals | Vitals | AddDisk | DiskAdded | CheckDisk | DiskWarnings
     | RemoveDisk | DiskRemoval | FetchDiskDependents | DiskDependents | FetchNodeDependents | ReplaceNodes
-    | SetSchedule | ListSchedules | Schedules | SetBackupSchedule | NoteBackup | NoteBackupLocks
+    | SetSchedule | ListSchedules | Schedules | SetBackupSchedule
+    | NoteBackup | NoteBackupLocks | NoteBackupRun
     | FetchBucketSettings | BucketSettings | SetBucketSetting
 )  # fmt: skip
 """The messages sent over RPC connections."""

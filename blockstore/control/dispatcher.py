@@ -490,6 +490,7 @@ _TABLE = (
     _in_task(messages.SetBackupSchedule, ADMINS, schedules.set_backup_schedule),
     _in_task(messages.NoteBackup, WRITERS | NODES, schedules.note_backup),
     _in_task(messages.NoteBackupLocks, WRITERS | NODES, schedules.note_backup_locks),
+    _in_task(messages.NoteBackupRun, WRITERS, schedules.note_backup_run),
     _in_task(messages.Transact, NODES, submit.transact),
     _inline(messages.FetchControlSnapshot, NODES, ControlDispatcher._fetch_snapshot),
 )

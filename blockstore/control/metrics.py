@@ -21,7 +21,8 @@ def health_metrics(health: Status) -> Iterator[Metric]:
         "ID of the node that assessed health: the leader, or this node if no leader is reachable.",
         health.seen_by,
     )
-    for fact in health.facts:
+    # Several repositories can have the same check, but a series must not appear twice.
+    for fact in {(fact.code, fact.subject, fact.severity): fact for fact in health.facts}.values():
         labels = {"code": fact.code, "subject": fact.subject, "severity": fact.severity}
         is_muted = "yes" if fact.muted_until else "no"
         yield gauge(
@@ -31,6 +32,17 @@ def health_metrics(health: Status) -> Iterator[Metric]:
             **labels,
             muted=is_muted,
         )
+
+
+def backup_metrics(health: Status) -> Iterator[Metric]:
+    """Yield the outcome of the last backup run to each repository."""
+    for outcome in health.backup_outcomes:
+        labels = {"repository": outcome.repository, "volumes": outcome.volumes}
+        meaning = "Always 1, with the outcome of the last backup run as its state."
+        yield gauge("backup_outcome", meaning, 1, **labels, state=outcome.state)
+        yield gauge("backup_running", "1 while a backup run is in progress.", outcome.is_running, **labels)
+        meaning = "Unix time at which a run last backed up everything, or 0."
+        yield gauge("backup_last_success_seconds", meaning, outcome.succeeded, **labels)
 
 
 def member_metrics(

@@ -47,7 +47,7 @@ from blockstore.control.health.space_usage import list_estimates
 from blockstore.control.heartbeats import HeartbeatExchange
 from blockstore.control.idleness import IdleState
 from blockstore.control.liveness import seconds_to_next_beat
-from blockstore.control.metrics import health_metrics, member_metrics
+from blockstore.control.metrics import backup_metrics, health_metrics, member_metrics
 from blockstore.control.relay.exchange import is_relayed
 from blockstore.control.relay.liveness import RelayedLiveSet
 from blockstore.control.replica import Replica
@@ -448,6 +448,7 @@ class ControlPlane:
     def metrics(self, health: Status) -> Iterator[Metric]:
         """Yield the gauges for cluster health, node liveness, the lease and Raft."""
         yield from health_metrics(health)
+        yield from backup_metrics(health)
         yield from archive_metrics(self.views, self._clock.wall())
         yield from expiry_metrics(self.views, self.estimate_cluster_time())
         yield from mirror_metrics(self.views, self._clock.wall())

@@ -14,12 +14,13 @@ from blockstore.arguments.boundary import check_methods
 from blockstore.client.history import fetch_group_snapshot
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.feature_level import LEVEL_WITH_BACKUP_LOCKS
+from blockstore.codec.feature_level import LEVEL_WITH_BACKUP_LOCKS, LEVEL_WITH_BACKUP_OUTCOMES
 from blockstore.codec.messages import (
     BackupScheduleView,
     ListSchedules,
     NoteBackup,
     NoteBackupLocks,
+    NoteBackupRun,
     ScheduleView,
     SetBackupSchedule,
     SetSchedule,
@@ -283,6 +284,21 @@ class SnapshotMethods(StoreBase):
         """Record for `status` why the repository's locks were not extended. An empty text clears that."""
         if await self._cluster.supports_level(LEVEL_WITH_BACKUP_LOCKS, timeout):
             await self._control(NoteBackupLocks(repository, problem, self._cluster.next_request()), timeout)
+
+    async def _note_backup_run(
+        self,
+        repository: str,
+        volumes: str,
+        run: int,
+        state: str,
+        error: str,
+        *,
+        timeout: TimeLimit = OPERATION_SECONDS,
+    ) -> None:
+        """Record for `status` that a backup run is in progress, or how it ended."""
+        if await self._cluster.supports_level(LEVEL_WITH_BACKUP_OUTCOMES, timeout):
+            request = self._cluster.next_request()
+            await self._control(NoteBackupRun(repository, volumes, run, state, error, request), timeout)
 
 
 def _default_time_zone() -> str:

@@ -303,12 +303,25 @@ class BackupScheduleRecord(_Record, frozen=True, tag=13):
 
 
 class BackupRunRecord(_Record, frozen=True, tag=14):
-    """Key `backup-run/<place>`: the result of the last scheduled backup."""
+    """Key `backup-run/<place>`: the last scheduled backup, which decides when the next one starts."""
 
     place: str
     slot: float  # The scheduled time.
     finished: float
     error: str  # Empty on success.
+
+
+class BackupOutcomeRecord(_Record, frozen=True, tag=90):
+    """Key `backup-outcome/<volumes>@<repository>`: how the last run ended, and whether one runs. Level 9."""
+
+    repository: str
+    volumes: str  # Describes the named volumes. Empty for all.
+    state: str  # "none", "succeeded", "failed" or "interrupted"
+    error: str
+    finished: float  # Unix time.
+    succeeded: float  # The end of the last successful run, or 0.
+    run: int = 0  # The ID of the last run that reported its end.
+    renewed: float = 0.0  # The time of the last report of a run that has not ended, or 0.
 
 
 class BackupLocksRecord(_Record, frozen=True, tag=80):
@@ -487,6 +500,7 @@ ControlRecord = (
     | ScheduleRecord
     | BackupScheduleRecord
     | BackupRunRecord
+    | BackupOutcomeRecord
     | BackupLocksRecord
     | BackupRecord
     | MuteRecord

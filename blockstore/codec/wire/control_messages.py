@@ -470,6 +470,30 @@ class BackupView(WireStruct, frozen=True):
 
 
 @public("blockstore")
+class BackupOutcome(WireStruct, frozen=True):
+    """How the last backup run to a repository ended, whether it was scheduled or manual.
+
+    Attributes:
+        repository: The location of the backup repository.
+        volumes: Empty for runs of all volumes. Otherwise, a description of the volumes that were named.
+        state: `"succeeded"`, `"failed"` (also if data was skipped), `"interrupted"`, `"unlocked"` (the locks
+            were not extended), `"overdue"` (a scheduled run has not started) or `"none"` (no run has ended).
+        error: The reason for `"failed"` or `"unlocked"`.
+        finished: The Unix time at which the last run ended, or 0.
+        succeeded: The Unix time at which a run last backed up everything, or 0.
+        is_running: Whether a further run is in progress.
+    """
+
+    repository: str
+    volumes: str
+    state: str
+    error: str
+    finished: float
+    succeeded: float
+    is_running: bool
+
+
+@public("blockstore")
 class Status(WireStruct, frozen=True, tag=73):
     """The health of a store, and its nodes and volumes.
 
@@ -500,6 +524,8 @@ class Status(WireStruct, frozen=True, tag=73):
         mirrors: The volumes that are mirrored with a peer, with their lag and last error.
         space: What the space of each disk is used for. Empty below feature level 7.
         limits: The limits on groups of volumes, with their usage.
+        backup_outcomes: The outcome of the last backup run to each repository. Below feature level 9, only
+            scheduled runs are recorded.
     """
 
     cluster: str
@@ -524,6 +550,7 @@ class Status(WireStruct, frozen=True, tag=73):
     mirrors: tuple[MirrorView, ...] = ()
     space: tuple[DiskUsage, ...] = ()
     limits: tuple[LimitView, ...] = ()
+    backup_outcomes: tuple[BackupOutcome, ...] = ()
 
 
 class FetchStatus(Request[Status], frozen=True, tag=72):
@@ -902,7 +929,7 @@ class BackupScheduleView(WireStruct, frozen=True):
         since: The Unix time at which the schedule was last set.
         node: The ID of the node that runs the backups, or 0 for the current leader.
         finished: The Unix time at which the last run finished, or 0 if there has been none.
-        error: The error message of the last run. Empty if it succeeded.
+        error: The error message of the last run. Empty if it or a later manual run of all volumes succeeded.
     """
 
     place: str
@@ -939,6 +966,17 @@ class NoteBackup(Request[Ok], frozen=True, tag=138):
     volume: VolumeId
     place: str
     taken: float  # Unix time.
+    request: RequestId
+
+
+class NoteBackupRun(Request[Ok], frozen=True, tag=310):
+    """A request to record that a backup run is in progress, or how it ended. Needs level 9."""
+
+    repository: str
+    volumes: str  # Describes the named volumes. Empty for all.
+    run: int  # A random ID other than 0.
+    state: str  # "running", "succeeded", "failed" or "interrupted"
+    error: str
     request: RequestId
 
 

@@ -6,13 +6,14 @@ from blockstore.codec.files.control_record import Transaction
 from blockstore.codec.messages import (
     NoteBackup,
     NoteBackupLocks,
+    NoteBackupRun,
     Ok,
     SetBackupSchedule,
     SetSchedule,
 )
 from blockstore.control.handlers.context import CallContext, Response
 from blockstore.control.handlers.submit import audit_event, submit_change
-from blockstore.control.transactions import backups, snapshot_schedules
+from blockstore.control.transactions import backup_outcomes, backups, snapshot_schedules
 from blockstore.runtime.interfaces import IncomingCall
 
 
@@ -67,6 +68,17 @@ async def note_backup_locks(context: CallContext, call: IncomingCall, message: N
     await submit_change(
         context, call, message.request, lambda: backups.note_backup_locks(context.replica.views, message, now)
     )
+    return Ok(), ()
+
+
+async def note_backup_run(context: CallContext, call: IncomingCall, message: NoteBackupRun) -> Response:
+    """Record that a backup run is in progress, or how it ended."""
+    now = context.clock.wall()
+
+    def build() -> Transaction | None:
+        return backup_outcomes.note_backup_run(context.replica.views, message, now)
+
+    await submit_change(context, call, message.request, build)
     return Ok(), ()
 
 

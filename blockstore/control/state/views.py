@@ -22,6 +22,7 @@ from blockstore.codec.files.control_record import (
     AuditMarkRecord,
     AuthorityRecord,
     BackupLocksRecord,
+    BackupOutcomeRecord,
     BackupRecord,
     BackupRunRecord,
     BackupScheduleRecord,
@@ -109,6 +110,10 @@ def repository_key(repository: str) -> str:
 def backup_run_key(repository: str) -> str:
     """Return the key of the result of the last scheduled backup to a repository."""
     return f"backup-run/{repository}"
+
+
+def backup_outcome_key(repository: str, volumes: str) -> str:
+    return f"backup-outcome/{volumes}@{repository}"
 
 
 def backup_locks_key(repository: str) -> str:
@@ -373,6 +378,9 @@ class Views:
     def archive_accesses(self) -> tuple[ArchiveAccessRecord, ...]:
         return self._all("archive-access/", ArchiveAccessRecord)
 
+    def backup_outcome(self, repository: str, volumes: str) -> BackupOutcomeRecord | None:
+        return self._find(backup_outcome_key(repository, volumes), BackupOutcomeRecord)
+
     def backup_run(self, repository: str) -> BackupRunRecord | None:
         """Return the result of the last scheduled backup to a repository, or None."""
         return self._find(backup_run_key(repository), BackupRunRecord)
@@ -528,6 +536,9 @@ class Views:
     def schedules(self) -> tuple[ScheduleRecord, ...]:
         """Return all snapshot schedules."""
         return self._all("schedule/", ScheduleRecord)
+
+    def backup_outcomes(self) -> tuple[BackupOutcomeRecord, ...]:
+        return self._all("backup-outcome/", BackupOutcomeRecord)
 
     def backup_lock_problems(self) -> tuple[BackupLocksRecord, ...]:
         return self._all("backup-locks/", BackupLocksRecord)

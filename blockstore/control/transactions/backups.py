@@ -26,6 +26,7 @@ from blockstore.control.state.views import (
     Views,
     backup_key,
     backup_locks_key,
+    backup_outcome_key,
     backup_run_key,
     node_key,
     repository_key,
@@ -53,6 +54,7 @@ def set_backup_schedule(views: Views, message: SetBackupSchedule, now: float) ->
         draft.rely_on(key)
         draft.delete(key)
         draft.delete(backup_run_key(message.place))
+        draft.delete(backup_outcome_key(message.place.rstrip("/"), ""))
         draft.delete(backup_locks_key(message.place.rstrip("/")))
         return draft.finish(message.request)
     check_level(views)
@@ -136,6 +138,9 @@ def backup_schedule_views(views: Views) -> tuple[BackupScheduleView, ...]:
     for record in views.backup_schedules():
         last = views.backup_run(record.place)
         finished, error = (0.0, "") if last is None else (last.finished, last.error)
+        outcome = views.backup_outcome(record.place.rstrip("/"), "")
+        if outcome is not None and outcome.state == "succeeded":
+            error = ""
         schedules.append(
             BackupScheduleView(
                 record.place,

@@ -10,19 +10,23 @@ from __future__ import annotations
 
 import json
 import logging
+import secrets
+from contextlib import suppress
 
 import trio
 from msgspec.structs import astuple
 
 from blockstore.codec.files.backup_file import SavedCredential
-from blockstore.codec.files.control_record import BackupRunRecord, BackupScheduleRecord, encode_record
-from blockstore.codec.messages import Compare
-from blockstore.config import OPERATION_SECONDS
+from blockstore.codec.files.control_record import BackupRunRecord, BackupScheduleRecord
+from blockstore.codec.messages import NoteBackupRun
+from blockstore.config import BACKUP_RENEW_SECONDS, OPERATION_SECONDS
 from blockstore.control.service import ControlPlane
+from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import backup_run_key
+from blockstore.control.transactions.backup_outcomes import note_backup_run
 from blockstore.control.transactions.credentials import credential_views
 from blockstore.daemon.schedulers.job_process import run_job
-from blockstore.errors import BlockStoreError, InvalidRequest
+from blockstore.errors import BlockStoreError, InvalidRequest, TransactionConflict
 from blockstore.runtime.interfaces import Clock
 from blockstore.schedules.clock_skew import is_in_future
 from blockstore.schedules.slots import parse_schedule
@@ -32,6 +36,8 @@ log = logging.getLogger("blockstore.daemon")
 POLL_SECONDS = 5.0
 RETRY_SECONDS = 900.0
 """The delay before a failed backup is retried."""
+CONFLICT_SECONDS = 0.1
+"""The time for the local replica to receive a conflicting report."""
 ERROR_CHARS_MAX = 500
 
 
@@ -87,27 +93,53 @@ class BackupScheduler:
                 if not view.revoked and view.role != "join"
             ],
         }  # fmt: skip
+        run = secrets.randbits(62) + 1
         try:
-            code, reason, _ = await run_job("blockstore.backup.job", json.dumps(job).encode())
-            error = (reason or f"the backup process exited with code {code}") if code else ""
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._report_running, record.place, run)
+                error = await self._run_job(json.dumps(job).encode())
+                nursery.cancel_scope.cancel()
             level = logging.WARNING if error else logging.INFO
             log.log(level, "backup_ended repository=%s error=%r", record.place, error)
-            await self._record_result(
-                BackupRunRecord(record.place, slot, self._clock.wall(), error[:ERROR_CHARS_MAX])
-            )
-        except (BlockStoreError, OSError) as exc:
+            result = BackupRunRecord(record.place, slot, self._clock.wall(), error[:ERROR_CHARS_MAX])
+            await self._record(record.place, run, result)
+        except BlockStoreError as exc:
             log.warning("backup_result_not_recorded repository=%s why=%s", record.place, exc)
         finally:
             self._running.discard(record.place)
 
-    async def _record_result(self, record: BackupRunRecord) -> None:
-        """Commit the result of a backup run, unless its schedule has been removed."""
-        control, key = self._control, backup_run_key(record.place)
-        if control.views.backup_schedule(record.place) is None:
-            return
-        await control.transact(
-            (Compare(key, control.views.modified(key)),),
-            ((key, encode_record(record)),),
-            request=control.next_request(),
-            deadline=self._clock.now() + OPERATION_SECONDS,
-        )
+    @staticmethod
+    async def _run_job(job: bytes) -> str:
+        """Run the backup process, and return its error or ""."""
+        try:
+            code, reason, _ = await run_job("blockstore.backup.job", job)
+        except OSError as error:
+            return f"the backup process could not be started: {error}"
+        return (reason or f"the backup process exited with code {code}") if code else ""
+
+    async def _report_running(self, repository: str, run: int) -> None:
+        while True:
+            with suppress(BlockStoreError):  # The next report may reach a leader.
+                await self._record(repository, run, None)
+            await trio.sleep(BACKUP_RENEW_SECONDS)
+
+    async def _record(self, repository: str, run: int, result: BackupRunRecord | None) -> None:
+        """Commit that a run is in progress, or its `result`, unless its schedule has been removed."""
+        control, deadline = self._control, self._clock.now() + OPERATION_SECONDS
+        state = "running" if result is None else "failed" if result.error else "succeeded"
+        while control.views.backup_schedule(repository) is not None:
+            request, draft = control.next_request(), TransactionBuilder(control.views)
+            message = NoteBackupRun(repository, "", run, state, result.error if result else "", request)
+            draft.include(note_backup_run(control.views, message, self._clock.wall()))
+            if result is not None:
+                draft.put(backup_run_key(repository), result)
+            change = draft.finish(request)
+            try:
+                if change.puts:
+                    await control.transact(
+                        change.compares, change.puts, change.deletes, request=request, deadline=deadline
+                    )
+            except TransactionConflict:
+                await trio.sleep(CONFLICT_SECONDS)
+            else:
+                return

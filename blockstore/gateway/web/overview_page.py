@@ -9,6 +9,7 @@ from typing import Final, Literal
 from blockstore.admin.diagnosis import format_advice
 from blockstore.admin.machine_groups import MachineGroup, machine_groups
 from blockstore.codec.messages import (
+    BackupOutcome,
     BackupScheduleView,
     Fact,
     MirrorView,
@@ -169,6 +170,16 @@ class MirrorRow:
     error: str
 
 
+_BACKUP_BADGES = {
+    "none": Badge("not run yet"),
+    "succeeded": Badge("succeeded", "good"),
+    "failed": Badge("failed", "danger"),
+    "interrupted": Badge("interrupted", "danger"),
+    "unlocked": Badge("not locked", "warning"),
+    "overdue": Badge("overdue", "warning"),
+}
+
+
 def overview_page(overview: Overview, now: float) -> WebPage:
     """Return the home page for a key that opens the whole store."""
     status = overview.status
@@ -325,27 +336,33 @@ def _last_snapshot(
 
 
 def _backup_rows(overview: Overview, now: float) -> list[JobRow]:
-    """Build table rows for scheduled backups and the latest manual one per repository."""
-    rows = [_scheduled_backup_row(schedule, now) for schedule in overview.backups]
-    scheduled = {schedule.place for schedule in overview.backups}
+    """Build a table row for each recorded outcome, and for each other repository that has backups."""
+    schedules = {schedule.place.rstrip("/"): schedule for schedule in overview.backups}
+    outcomes = list(overview.status.backup_outcomes)
+    # Clients with a scope and earlier releases record no outcome, so their runs may have been incomplete.
     oldest_first = sorted(overview.status.backups, key=lambda backup: backup.taken)
-    manual = {backup.place: backup.taken for backup in oldest_first if backup.place not in scheduled}
-    rows += [
-        JobRow(repository, Badge("succeeded", "good"), taken) for repository, taken in sorted(manual.items())
+    others = {backup.place.rstrip("/"): (backup.taken, "") for backup in oldest_first}
+    others |= {place: (schedule.finished, schedule.error) for place, schedule in schedules.items()}
+    for repository in sorted(others.keys() - {outcome.repository for outcome in outcomes}):
+        finished, error = others[repository]
+        state = "failed" if error else "unknown" if finished else "none"
+        outcomes.append(BackupOutcome(repository, "", state, error, finished, 0.0, False))
+    return [
+        _backup_row(outcome, None if outcome.volumes else schedules.get(outcome.repository), now)
+        for outcome in outcomes
     ]
-    return rows
 
 
-def _scheduled_backup_row(schedule: BackupScheduleView, now: float) -> JobRow:
-    """Build the table row for a backup schedule, with the result of its last run."""
-    if not schedule.finished:
-        badge = Badge("not run yet")
-    elif schedule.error:
-        badge = Badge("failed", "danger")
-    else:
-        badge = Badge("succeeded", "good")
-    last_run = schedule.finished or None
-    return JobRow(schedule.place, badge, last_run, schedule.keep, _timing(schedule, now), schedule.error)
+def _backup_row(outcome: BackupOutcome, schedule: BackupScheduleView | None, now: float) -> JobRow:
+    name = f"{outcome.repository} ({outcome.volumes})" if outcome.volumes else outcome.repository
+    badge = _BACKUP_BADGES.get(outcome.state, Badge("last written"))
+    if outcome.is_running:
+        text = f"running, last {badge.text}" if outcome.finished else "running"
+        badge = Badge(text) if outcome.state == "succeeded" else Badge(text, badge.tone)
+    elif outcome.state == "overdue" and outcome.finished:
+        badge = Badge("overdue, last run", badge.tone)
+    retention, timing = (schedule.keep, _timing(schedule, now)) if schedule else (None, None)
+    return JobRow(name, badge, outcome.finished or None, retention, timing, outcome.error)
 
 
 def _timing(view: ScheduleView | BackupScheduleView, now: float) -> JobTiming | None:

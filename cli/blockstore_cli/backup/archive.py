@@ -107,13 +107,13 @@ def create(name: str, repository: str, yes: bool, key_file: Path | None) -> None
         )
         with _show_stages() as on_stage:
             record = create_archive(store, volume, files, on_stage)
-    extend_and_report(files)
     print_result(
         _report(record),
         f"Archived {name} ({format_size(record.size)}, named snapshots: {record.snapshots:,}). Its only copy "
         f"is now in {record.repository}, so keep that repository and its key safe.\nTo bring it back, run: "
         f"blockstore archive recall {name}\nTo have its files checked daily, see `blockstore archive watch`.",
     )
+    extend_and_report(files)
 
 
 @archive.command("list", cls=StoreCommand, epilog=example("blockstore archive list"))

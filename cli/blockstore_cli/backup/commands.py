@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack, closing
 from pathlib import Path
 from random import Random
 
@@ -50,7 +51,7 @@ from blockstore_cli.backup.unlock import (
     unlock_in_background,
     unlock_repository,
 )
-from blockstore_cli.output import ProgressLine, format_table, print_notice, print_result
+from blockstore_cli.output import ProgressLine, format_table, print_error, print_notice, print_result
 from blockstore_cli.settings import CommandGroup, LocalCommand, example, settings
 from blockstore_cli.timestamps import format_timestamp
 
@@ -108,7 +109,7 @@ def run(repository: str, names: tuple[str, ...], key_file: Path | None) -> None:
     """
     lower_priority()
     progress, locked = ProgressLine("read", 0, 0), ProgressLine("locked", 0, 0)
-    exit_code, will_retry = 0, False
+    exit_code, will_retry, run_errors = 0, False, list[BlockStoreError]()
 
     def begin(name: str) -> OnProgress:
         nonlocal progress
@@ -119,7 +120,11 @@ def run(repository: str, names: tuple[str, ...], key_file: Path | None) -> None:
         locked.end()
         print_notice(describe_locks(result))
 
-    with unlock_in_background(repository, key_file) as wait_for_repository, settings().open() as store:
+    with (
+        unlock_in_background(repository, key_file) as wait_for_repository,
+        settings().open() as store,
+        ExitStack() as stack,
+    ):
         files = wait_for_repository()
         is_empty = True
         results = back_up(
@@ -132,8 +137,11 @@ def run(repository: str, names: tuple[str, ...], key_file: Path | None) -> None:
             on_extended=locked.advance,
             on_locked=report_locks,
         )
-        for name, result in results:
+        for name, result in stack.enter_context(closing(results)):
             progress.end()
+            if not name and isinstance(result, BlockStoreError):
+                run_errors.append(result)
+                continue
             is_empty = False
             if isinstance(result, BlockStoreError):
                 print_notice(f"Could not back up {name}: {result} {result.next_step}")
@@ -150,6 +158,10 @@ def run(repository: str, names: tuple[str, ...], key_file: Path | None) -> None:
     if exit_code:
         retry_notice = " The next backup will retry the missing data." if will_retry else ""
         print_notice(f"Everything else was backed up.{retry_notice}")
+    for error in run_errors:
+        print_error(error, settings().json)
+        exit_code = exit_code or error.exit_code
+    if exit_code:
         click.get_current_context().exit(exit_code)
 
 
@@ -285,6 +297,8 @@ def _list_versions(repository: Repository, volume: str, cluster: str) -> None:
         {"versions": report},
         text or "No backup versions were found. Create one with `blockstore backup run`.",
     )
+    if damaged:
+        click.get_current_context().exit(Corrupt.exit_code)
 
 
 @backup.command("verify", epilog=example("blockstore backup verify /mnt/disk/backups --read-data"))
@@ -303,7 +317,8 @@ def verify(
     """Check a backup repository for missing or damaged files.
 
     Each damaged file is listed with the versions and objects that it affects. No store is needed. If one is
-    selected, the result counts as a check of its archives in this repository.
+    selected, the result counts as a check of its archives in this repository. The exit code is 66 if the
+    repository has neither backups nor archives.
     """
     lower_priority()
     files = unlock_repository(repository, key_file, repository_at)
@@ -362,12 +377,10 @@ def verify(
         f"All are present{' and intact' if read_data else ''}.",
     )
     if not n_backups:
-        if require_backups:
+        if require_backups or not archives:
             raise NotFound(f"finished backup in {repository}", "backup", repository).with_remedy(
                 "Check the repository's location, or create a backup with `blockstore backup run`."
             )
-        if not archives:
-            print_notice("This repository contains no backups, so nothing can be restored from it.")
     elif require_backups and last_full_run is None:
         print_notice("No backup of the whole store has finished, so some volumes may have no backup.")
 
@@ -438,10 +451,13 @@ def drill_versions(repository: str, names: tuple[str, ...], n_values: int, key_f
     """
     lower_priority()
     files = unlock_repository(repository, key_file)
-    has_mismatch = False
+    has_mismatch = has_skipped = False
     with settings().open() as store:
         views = {view.name: view for view in (*store.buckets(), *store.block_devices(), *store.file_trees())}
-        for name in names or sorted({entry.version.name for entry in files.versions("", {})} & views.keys()):
+        selected = names or sorted({entry.version.name for entry in files.versions("", {})} & views.keys())
+        if not selected:
+            raise NotFound(f"backup of this store's volumes in {repository}", "backup", repository)
+        for name in selected:
             if name not in views:
                 raise NotFound(f"volume {name!r}", "volume", name)
             volume = BackupVolume(bridge_of(store), views[name])
@@ -454,6 +470,7 @@ def drill_versions(repository: str, names: tuple[str, ...], n_values: int, key_f
                     f"Skipped {name} because the snapshot of its last backup no longer exists. Run a backup "
                     "first."
                 )
+                has_skipped = True
                 continue
             key_names = fetch_key_names(files, newest.version.kind, newest.version.listings, result.failures)
             for key, reason in result.failures.items():
@@ -469,5 +486,5 @@ def drill_versions(repository: str, names: tuple[str, ...], n_values: int, key_f
                 f"{name}: {result.n_values - len(result.failures):,} of {result.n_values:,} entries match "
                 f"({format_size(result.n_bytes)} compared).",
             )
-    if has_mismatch:
-        click.get_current_context().exit(Corrupt.exit_code)
+    if has_mismatch or has_skipped:
+        click.get_current_context().exit(Corrupt.exit_code if has_mismatch else NotFound.exit_code)

@@ -43,10 +43,13 @@ def extend(repository: str, accept_default: bool, key_file: Path | None) -> None
 
 
 def extend_and_report(files: Repository) -> None:
-    """Extend the locks, if the repository has any. A failure is only a warning."""
+    """Extend the locks, if the repository has any, and exit with an error if that fails."""
     result = _extend(files)
-    if result.problem or result.until:
-        print_notice(f"warning: {result.problem}" if result.problem else describe_locks(result))
+    if result.problem:
+        print_notice(f"Everything else was done. {result.problem}")
+        click.get_current_context().exit(PermissionDenied.exit_code)
+    if result.until:
+        print_notice(describe_locks(result))
 
 
 def describe_locks(result: LockResult) -> str:

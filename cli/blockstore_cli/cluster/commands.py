@@ -19,6 +19,7 @@ from blockstore.daemon.setup.node_directory import NodeDirectory
 from blockstore.errors import InvalidRequest, QuorumLost, Unavailable
 from blockstore.formatting import escape_name
 from blockstore_cli.cluster.accept_loss import accept_loss
+from blockstore_cli.cluster.backup_report import backups_report, format_backup_table
 from blockstore_cli.cluster.disk_check import confirm_disks, yes_option
 from blockstore_cli.cluster.disk_class import class_option
 from blockstore_cli.cluster.events import events
@@ -535,6 +536,7 @@ def _status_report(cluster_status: blockstore.Status) -> dict[str, Any]:
         **machines_report(cluster_status),
         **({"classes": classes_report(cluster_status.classes)} if cluster_status.classes else {}),
         **({"mirrors": mirrors_report(cluster_status)} if cluster_status.mirrors else {}),
+        **({"backups": backups_report(cluster_status)} if cluster_status.backup_outcomes else {}),
         "volumes": [
             {
                 "name": entry.name, "kind": entry.kind, "policy": entry.policy, "epoch": entry.epoch,
@@ -577,6 +579,8 @@ def _show_status(cluster_status: blockstore.Status) -> None:
         print_line("\n" + format_class_table(cluster_status.classes))
     if cluster_status.mirrors:
         print_line("\n" + format_mirror_table(cluster_status))
+    if cluster_status.backup_outcomes:
+        print_line("\n" + format_backup_table(cluster_status))
     if cluster_status.volumes:
         backup_times = {entry.name: format_timestamp(entry.taken) for entry in cluster_status.backups}
         header = ["VOLUME", "KIND", "POLICY", "OWNER", "EPOCH", "LAST BACKUP"][: 6 if backup_times else 5]

@@ -81,9 +81,7 @@ def _select_losses(status: blockstore.Status) -> list[Fact]:
     return [check for check in status.facts if check.code in LOSS_CODES]
 
 
-def _wait_for_repair(
-    store: blockstore.Store, disks: list[blockstore.DiskScrub]
-) -> tuple[list[Fact], bool]:
+def _wait_for_repair(store: blockstore.Store, disks: list[blockstore.DiskScrub]) -> tuple[list[Fact], bool]:
     """Return the losses, and True if it is still unknown whether the damage on `disks` can be repaired."""
     for _ in range(REPAIR_POLLS):
         losses = _select_losses(store.status())

@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 import pytest
 
 from blockstore.codec.messages import (
+    BackupOutcome,
     BackupScheduleView,
     BackupView,
     ClassStatus,
@@ -33,10 +34,30 @@ HOUR = 3_600
 
 
 def render_overview_text(
-    *, schedules=(), backups=(), figures=None, nodes=(), facts=(), versions=(), severity=0, classes=()
+    *,
+    schedules=(),
+    backups=(),
+    figures=None,
+    nodes=(),
+    facts=(),
+    versions=(),
+    severity=0,
+    classes=(),
+    outcomes=(),
 ) -> str:
     status = Status(
-        "c", 1, 1, 1, nodes, (), facts, "All data is readable.", severity, backups=versions, classes=classes
+        "c",
+        1,
+        1,
+        1,
+        nodes,
+        (),
+        facts,
+        "All data is readable.",
+        severity,
+        backups=versions,
+        classes=classes,
+        backup_outcomes=outcomes,
     )
     page = overview_page(Overview(status, schedules, backups, figures or {}), NOW)
     main = render_page(page, None, NOW).decode().partition('<main id="main">')[2].partition("</main>")[0]
@@ -87,20 +108,45 @@ def test_a_schedule_shows_its_last_snapshot(figures, outcome):
     ("finished", "error", "outcome"),
     [
         (0, "", "not run yet"),
-        (NOW - 600, "", "succeeded 10 minutes"),
+        (NOW - 600, "", "last written 10 minutes"),
         (NOW, "<No> room.", "failed just now"),
     ],
 )
-def test_a_backup_shows_its_last_outcome(finished, error, outcome):
+def test_a_schedule_without_a_recorded_outcome_claims_no_success(finished, error, outcome):
     backup = BackupScheduleView("s3://vault", "daily=7", "No/Where", 0, 0.0, 0, finished, error)
     text = render_overview_text(backups=[backup])
     assert f"s3://vault {outcome}" in text
     assert ("&lt;No&gt; room." in text) == bool(error)
 
 
+@pytest.mark.parametrize(
+    ("state", "is_running", "badge"),
+    [
+        ("succeeded", False, "succeeded"),
+        ("failed", False, "failed"),
+        ("interrupted", False, "interrupted"),
+        ("unlocked", False, "not locked"),
+        ("overdue", False, "overdue, last run"),
+        ("failed", True, "running, last failed"),
+    ],
+)
+def test_a_backup_shows_its_recorded_outcome(state, is_running, badge):
+    text = render_overview_text(
+        backups=[BackupScheduleView("s3://vault/", "daily=7", "No/Where", 0, 0.0, 0, NOW - 48 * HOUR, "")],
+        versions=(BackupView("photos", "s3://vault", NOW),),
+        outcomes=tuple(
+            BackupOutcome("s3://vault", volumes, state, "", NOW - 600, 0.0, is_running)
+            for volumes in ("", "vm")
+        ),
+    )
+    assert f"s3://vault {badge} 10 minutes ago Retention: daily=7." in text
+    assert f"s3://vault (vm) {badge} 10 minutes ago No schedule." in text
+    assert text.count("s3://vault") == 2
+
+
 def test_a_backup_without_a_schedule_is_shown_too():
     text = render_overview_text(versions=(BackupView("photos", "s3://vault", NOW - 72 * HOUR),))
-    assert "s3://vault succeeded 3 days ago No schedule." in text
+    assert "s3://vault last written 3 days ago No schedule." in text
 
 
 def test_control_characters_and_invalid_times_render_safely():

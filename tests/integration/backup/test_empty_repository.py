@@ -11,13 +11,13 @@ from tests.support.backup.fixtures import damage
 __all__ = ["command", "site"]
 
 
-def check_no_backups(site: BackupSite) -> None:
+def check_no_backups(site: BackupSite, code: int = 66) -> None:
     line = ("backup", "verify", site.path, "--json")
-    assert site.command(*line).json()["backups"] == 0
+    assert site.command(*line, code=code).json()["backups"] == 0
     assert site.command(*line, "--require-backups", code=66).json()["backups"] == 0
 
 
-def test_empty_repository_fails_only_if_backups_are_required(site: BackupSite) -> None:
+def test_empty_repository_fails(site: BackupSite) -> None:
     check_no_backups(site)
 
 
@@ -62,7 +62,7 @@ def test_archive_does_not_count(site: BackupSite) -> None:
         store.create_bucket("docs").put("x", b"1")
     site.command("archive", "create", "docs", site.path, "--yes", "--store", site.directory / "old")
     assert list(site.repository.versions())
-    check_no_backups(site)
+    check_no_backups(site, code=0)
 
 
 def test_only_a_finished_run_of_all_volumes_is_a_full_run(site: BackupSite) -> None:

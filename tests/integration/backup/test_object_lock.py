@@ -145,7 +145,9 @@ def test_status_warns_while_the_protection_fails(command, store, vault, reposito
         raise PermissionDenied("Access denied.")
 
     def back_up(*, warns):
-        assert ("warning" in command("backup", "run", repository).err, has_warning(store)) == (warns, warns)
+        command("backup", "run", repository, code=PermissionDenied.exit_code if warns else 0)
+        [outcome] = store.status().backup_outcomes
+        assert (outcome.state, has_warning(store)) == ("unlocked" if warns else "succeeded", warns)
 
     command("backup", "init", repository)
     store.create_bucket("docs").put("x", b"precious")

@@ -155,6 +155,7 @@ def test_scraped_metrics_match_documentation(command: CommandRunner) -> None:
     command("bucket", "set-quota", "once2", "--bytes", "1G", "--objects", "100")
     with blockstore.connect() as store:
         store.bridge.run(lambda opened: add_failing_mirror(opened, "once2"))
+        store._note_backup_run("/backups", "", 1, "succeeded", "")
     nodes = wait_for(
         lambda: command("node", "list", "--json").json()["nodes"],
         lambda nodes: all(node["metrics"] for node in nodes),

@@ -28,7 +28,7 @@ from tests.unit.daemon.test_roles import ALLOWED_ROLES, OPS, RPC_MESSAGES, Call,
 DAY, YEAR = 86_400, 365 * 86_400
 SESSIONS = count(1)
 NAME_NO_VERSION = """
-    CreateVolume SetBucketSetting RecordArchiveCheck SetSchedule NoteBackup NoteBackupLocks
+    CreateVolume SetBucketSetting RecordArchiveCheck SetSchedule NoteBackup NoteBackupLocks NoteBackupRun
     ChangeExpiry RecordExpiryRun Grant
     HoldChanges SkipSequences SnapshotHold SnapshotDelete SnapshotCreate SnapshotClone AppendFragment
     FlattenVolume ChangeArchive StageSlice AppendStaged

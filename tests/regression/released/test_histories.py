@@ -71,7 +71,7 @@ def test_store_and_backup_keep_versions_and_restrictions(directory, expected, co
 
 
 async def test_store_keeps_merged_spans_mount_holders_and_lock_problems(directory, expected, monkeypatch):
-    monkeypatch.setattr(schedules, "LOCK_PROBLEM_SECONDS", float("inf"))
+    monkeypatch.setattr(schedules, "ABANDONED_SECONDS", float("inf"))
     async with aio.open(directory / "store") as store:
         device = await store.block_device("vm")
         assert sha256(await device.read(0, device.size)) == expected["device"]

@@ -8,10 +8,11 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from blockstore.codec.files.control_record import BackupRunRecord, BackupScheduleRecord
+from blockstore.codec.files.control_record import BackupRunRecord, BackupScheduleRecord, Transaction
 from blockstore.daemon.schedulers.backups import POLL_SECONDS, RETRY_SECONDS, BackupScheduler
-from blockstore.errors import QuorumLost
+from blockstore.errors import QuorumLost, TransactionConflict
 from blockstore.schedules.slots import parse_schedule
+from tests.unit.control.test_backup_outcomes import NOON, Runs
 
 NOW = 1.79e9
 SLOT = parse_schedule("weekly=8", "UTC", 0).slot(NOW)
@@ -49,7 +50,7 @@ async def test_backup_runs_again_if_result_was_not_recorded(autojump_clock, nurs
     record = BackupScheduleRecord("/r", "weekly=8", "UTC", 0, 0.0, 0, "secret", ())
     views = SimpleNamespace(
         backup_schedules=lambda: [record], backup_schedule=lambda _: record, backup_run=lambda _: None,
-        credentials=list, modified=lambda _: 0,
+        credentials=list, modified=lambda _: 0, backup_outcome=lambda *_: None, common_level=lambda: 8,
     )  # fmt: skip
     control = SimpleNamespace(
         leader=1, me=1, views=views, started=trio.lowlevel.checkpoint, next_request=lambda: None,
@@ -60,3 +61,30 @@ async def test_backup_runs_again_if_result_was_not_recorded(autojump_clock, nurs
     nursery.start_soon(BackupScheduler(control, clock, "", "").run)
     await trio.sleep(POLL_SECONDS + 1)
     assert len(begun) == 2
+
+
+async def test_long_backup_is_reported_as_running_and_then_as_ended(autojump_clock, nursery, monkeypatch):
+    async def run_process(command, **options):
+        await trio.sleep(3_600)
+        return subprocess.CompletedProcess(command, -9, b"", b"")
+
+    conflicts = [TransactionConflict("key")]
+
+    async def transact(compares, puts, deletes, *, request, deadline):
+        if len(puts) > 1 and conflicts:
+            raise conflicts.pop()
+        runs.cluster.apply(Transaction(request, compares, puts, deletes))
+
+    runs = Runs()
+    runs.schedule()
+    control = SimpleNamespace(
+        leader=1, me=1, views=runs.views, started=trio.lowlevel.checkpoint, next_request=runs.request,
+        transact=transact,
+    )  # fmt: skip
+    monkeypatch.setattr(trio, "run_process", run_process)
+    clock = SimpleNamespace(wall=lambda: NOON + trio.current_time(), now=trio.current_time)
+    nursery.start_soon(BackupScheduler(control, clock, "", "").run)
+    await trio.sleep(3_590)
+    assert runs.states(clock.wall()) == ["none+running"]
+    await trio.sleep(600)
+    assert (runs.states(clock.wall()), conflicts) == (["failed"], [])

@@ -40,7 +40,7 @@ EDITORS_AND_NODES = """
     Put Delete WriteMany Restore Grant SnapshotCreate SnapshotClone AppendFragment HoldChanges ChangeKeys
     RetireNames JoinKeys SkipSequences ChangeSetting ChangeVersions StageSlice AppendStaged
 """
-WRITERS = "ChangeArchive RecordArchiveCheck DeleteVolume ChangePolicy SetSchedule"
+WRITERS = "ChangeArchive RecordArchiveCheck DeleteVolume ChangePolicy SetSchedule NoteBackupRun"
 WRITERS_AND_NODES = """
     SnapshotDelete SnapshotHold SnapshotImport NoteBackup NoteBackupLocks ChangeExpiry RecordExpiryRun
 """

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from datetime import datetime
 
 from blockstore.codec.files.control_record import DELETED
-from blockstore.control.health.findings import Concern, Finding, HealthCode
+from blockstore.codec.messages import BackupOutcome
+from blockstore.control.health.findings import Concern, Finding, HealthCode, Severity
 from blockstore.control.health.report_limits import limit_findings
 from blockstore.control.state.views import Views
+from blockstore.control.transactions.backup_outcomes import list_backup_outcomes
 from blockstore.errors import InvalidRequest, kind_words
 from blockstore.ids import VolumeId
 from blockstore.schedules.clock_skew import is_in_future
@@ -20,7 +23,8 @@ BACKUP_LATE = HealthCode("backup-late", "volume", Concern.BACKUPS)
 BACKUP_UNLOCKED = HealthCode("backup-unlocked", "", Concern.BACKUPS)
 
 NAMED_MAX = 3
-LOCK_PROBLEM_SECONDS = 35 * 86_400
+FAILED_STATES = ("failed", "interrupted")
+ABANDONED_SECONDS = 35 * 86_400
 """A repository that gets no backup for longer than a month counts as abandoned."""
 
 
@@ -54,9 +58,10 @@ def check_backups(views: Views, now: float) -> Iterable[Finding]:
 
     A stored date in the future comes from a wrong clock and does not count as recent.
     """
+    outcomes = {(each.repository, each.volumes): each for each in list_backup_outcomes(views, now)}
     since: float | None = None
     for record in views.backup_schedules():
-        last = views.backup_run(record.place)
+        outcome = outcomes.pop((record.place.rstrip("/"), ""), None)
         if record.node and views.node(record.node) is None:
             yield BACKUP_FAILED.finding(
                 severity="warning",
@@ -67,30 +72,57 @@ def check_backups(views: Views, now: float) -> Iterable[Finding]:
                 action="Run `blockstore backup schedule` again with a different --node.",
             )
             continue
-        if last is not None and last.error:
-            yield BACKUP_FAILED.finding(
-                severity="warning",
-                what=f"The last backup to {record.place} failed: {last.error}",
-                since=last.finished,
-                impact="The store and existing backup versions are not affected.",
-                recovery="The backup is retried within 15 minutes.",
-                action="Fix the reported error, then run `blockstore backup run` to check the fix.",
-            )
+        if outcome is not None and outcome.state in FAILED_STATES:
+            last = views.backup_run(record.place)
+            is_retried = last is not None and last.error
+            recovery = "The backup is retried within 15 minutes." if is_retried else "The schedule continues."
+            yield _describe_failure(outcome, "warning", recovery)
         try:
             schedule = parse_schedule(record.keep, record.zone, record.minute)
         except InvalidRequest:  # the time zone is not installed on this machine
             continue
         previous_slot = next(schedule.previous_slots(now))
+        if outcome is not None and outcome.state == "overdue":
+            yield _describe_overdue(outcome, is_repeated=max(outcome.finished, record.since) < previous_slot)
         if previous_slot >= record.since or is_in_future(record.since, now):
             since = previous_slot if since is None else max(since, previous_slot)
     if since is not None:
         yield from limit_findings(_check_late_backups(views, since, now))
+    for outcome in outcomes.values():  # The exit code has already reported the failure of a manual run.
+        if outcome.state in FAILED_STATES and now - outcome.finished < ABANDONED_SECONDS:
+            yield _describe_failure(outcome, "info", "No schedule repeats this backup.")
+
+
+def _describe_failure(outcome: BackupOutcome, severity: Severity, recovery: str) -> Finding:
+    volumes = f" of {outcome.volumes}" if outcome.volumes else ""
+    problem = "was interrupted." if outcome.state == "interrupted" else f"failed: {outcome.error}"
+    code = replace(BACKUP_FAILED, headline=None) if severity == "info" else BACKUP_FAILED
+    return code.finding(
+        severity=severity,
+        what=f"The last backup{volumes} to {outcome.repository} {problem}",
+        since=outcome.finished,
+        impact="The store and existing backup versions are not affected.",
+        recovery="Another run is in progress." if outcome.is_running else recovery,
+        action="Fix any reported error, then run `blockstore backup run`.",
+    )
+
+
+def _describe_overdue(outcome: BackupOutcome, *, is_repeated: bool) -> Finding:
+    """Describe a missed run. An embedded store that was closed misses one without any fault."""
+    return replace(BACKUP_FAILED, headline=None).finding(
+        severity="warning" if is_repeated else "info",
+        what=f"The scheduled backup to {outcome.repository} has not started.",
+        since=outcome.finished,
+        impact="The repository lacks recent changes.",
+        recovery="The backup starts when its node is running, or when an embedded store stays open.",
+        action="Check the node that `blockstore schedule show` names.",
+    )
 
 
 def check_backup_locks(views: Views, now: float) -> Iterable[Finding]:
     """Yield a health finding for each repository whose locks the last backup could not extend."""
     for record in views.backup_lock_problems():
-        if now - record.reported < LOCK_PROBLEM_SECONDS:
+        if now - record.reported < ABANDONED_SECONDS:
             yield BACKUP_UNLOCKED.finding(
                 severity="warning",
                 what=record.problem,
