@@ -13,6 +13,7 @@ import http.client
 import os
 import ssl
 import threading
+from datetime import datetime
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote, urlsplit
 
@@ -29,10 +30,10 @@ from botocore.exceptions import (
     NoCredentialsError,
 )
 from botocore.exceptions import ConnectionError as ConnectFailure
+from botocore.utils import parse_timestamp
 from urllib3.exceptions import HTTPError
 
 from blockstore.errors import InvalidRequest
-from blockstore.ids import MiB
 from blockstore.s3_client.credentials import AwsSession
 from blockstore.s3_client.responses import (
     EXPIRED_CODES,
@@ -46,9 +47,6 @@ from blockstore.s3_client.responses import (
 )
 from blockstore.s3_client.settings import S3Settings
 from blockstore.s3_client.transport import S3Transport, read_error_body
-
-EXPECT_BYTES_MIN: Final = MiB
-"""Only an upload of this size waits a round trip for `100 Continue`, which spares sending a refused one."""
 
 _STAND_IN_ENDPOINT: Final = "https://s3.invalid"
 _BUCKET_KEY_HEADER: Final = "x-amz-server-side-encryption-bucket-key-enabled"
@@ -64,6 +62,7 @@ _DOCUMENT_OPERATIONS: Final = frozenset(
         "GetObjectLockConfiguration",
         "GetObjectRetention",
         "GetObjectLegalHold",
+        "GetObjectTagging",
         "PutObject",
         "PutObjectRetention",
         "DeleteObject",
@@ -111,6 +110,7 @@ class S3Client:
         """Call a method of botocore's client on the bucket. Expired credentials are renewed once.
 
         In the result, `Document` is the root element of an XML response, and `Body` holds an object's bytes.
+        An invalid time is None.
 
         Raises:
             S3Failure: The attempt failed.
@@ -199,6 +199,7 @@ class S3Client:
             **(options if self.endpoint else {}),
         )
         session.register_component("credential_provider", CredentialResolver([_Loaded(credentials)]))
+        session.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=_parse_time)
         try:
             client = session.create_client(
                 "s3",
@@ -210,7 +211,7 @@ class S3Client:
             raise InvalidRequest(f"Cannot use s3://{self._bucket}: {str(error).rstrip('.')}.") from error
         client.meta.events.register_last("before-call.s3", self._adjust_request)
         client.meta.events.register("before-send.s3", self._exchange)
-        client.meta.events.register("after-call.s3", _add_document)
+        client.meta.events.register("after-call.s3", _add_unparsed)
         return client
 
     def _adjust_request(
@@ -226,8 +227,9 @@ class S3Client:
             headers["x-amz-request-payer"] = "requester"
         if _BUCKET_KEY_HEADER in headers:  # Older releases of botocore capitalize booleans.
             headers[_BUCKET_KEY_HEADER] = str(headers[_BUCKET_KEY_HEADER]).lower()
-        if int(headers.get("Content-Length", 0)) < EXPECT_BYTES_MIN:
-            headers.pop("Expect", None)
+        # While botocore waits for `100 Continue`, it takes a TLS 1.3 session ticket for the start of a
+        # response. It then blocks, without having sent the body, if the server does not respond first.
+        headers.pop("Expect", None)
         if model.name == "PutObjectRetention":  # It needs a checksum, and every server knows this one.
             context["checksum"] = {}
             digest = hashlib.md5(params["body"], usedforsecurity=False).digest()
@@ -239,7 +241,7 @@ class S3Client:
         if response.status_code >= 300:
             region = response.headers.get("x-amz-bucket-region", "")
             raise parse_error_response(response.status_code, read_error_body(response), region)
-        response.headers.pop("Expires", None)  # botocore logs a warning if it is no date.
+        response.expires = response.headers.pop("Expires", None)  # botocore drops and logs an invalid date.
         is_document = event_name.rpartition(".")[2] in _DOCUMENT_OPERATIONS
         return _DocumentResponse(response) if is_document else response
 
@@ -262,6 +264,8 @@ class S3Client:
             raise self._describe_credential_failure(error) from error
         except BotoCoreError as error:
             raise InvalidRequest(f"Cannot use s3://{self._bucket}: {' '.join(str(error).split())}") from error
+        except ValueError as error:  # botocore converts the numbers in headers without a check.
+            raise MalformedResponse(f"it sent an invalid header ({str(error)[:200]})") from error
         return response
 
 
@@ -287,9 +291,21 @@ class _DocumentResponse(AWSResponse):  # type: ignore[misc]
         self.document = parse_document(response.content)
 
 
-def _add_document(http_response: Any, parsed: dict[str, Any], **_: object) -> None:
+def _add_unparsed(http_response: Any, parsed: dict[str, Any], **_: object) -> None:
+    """Add the parts of a response that were hidden from botocore."""
     if isinstance(http_response, _DocumentResponse):
         parsed["Document"] = http_response.document
+    elif http_response.expires is not None:
+        parsed["ResponseMetadata"]["HTTPHeaders"]["expires"] = http_response.expires
+
+
+def _parse_time(text: str) -> datetime | None:
+    """Return None for an invalid time, which must fail only the requests that need it."""
+    try:
+        time: datetime = parse_timestamp(text)
+    except (ValueError, OverflowError, RuntimeError):
+        return None
+    return time
 
 
 def _check_range(response: dict[str, Any], requested: str) -> None:

@@ -217,7 +217,11 @@ class BucketStore:
     def clock(self) -> float:
         """Return the server's current time, measured by rewriting the probe file."""
         self._put(PROBE, b"", "overwrite")
-        return float(self._head(PROBE)["LastModified"].timestamp())
+        if (modified := self._head(PROBE)["LastModified"]) is None:
+            raise InvalidRequest(
+                f"Cannot read the clock of {self}: its header Last-Modified is not a date."
+            ).with_remedy("Check the S3 server, and any proxy in front of it.")
+        return float(modified.timestamp())
 
 
 def _compute_checksum(algorithm: str, content: bytes) -> dict[str, str]:

@@ -22,6 +22,7 @@ from botocore.exceptions import BotoCoreError
 from botocore.httpsession import URLLib3Session
 from urllib3.exceptions import ProtocolError
 
+from blockstore.errors import InvalidRequest
 from blockstore.ids import KiB, MiB
 from blockstore.runtime.machine.monotonic import monotonic
 from blockstore.s3_client.responses import ERROR_BYTES_MAX, S3ErrorResponse
@@ -152,7 +153,11 @@ def _check_headers(response: Any) -> None:
 
 
 def _choose_proxies(settings: S3Settings, url: str) -> dict[str, str]:
-    """Return the proxy for the URL's scheme, from the settings or from `HTTPS_PROXY` and its relatives."""
+    """Return the proxy for the URL's scheme, from the settings or from `HTTPS_PROXY` and its relatives.
+
+    Raises:
+        InvalidRequest: The proxy does not use HTTP. A direct connection could leak what it is meant to hide.
+    """
     parts, proxies = urlsplit(url), urllib.request.getproxies()
     if proxy := settings.variables.get("AWS_PROXY_URL"):
         proxies = {"all": proxy, "no": settings.variables.get("AWS_PROXY_EXCLUDES", "")}
@@ -162,4 +167,14 @@ def _choose_proxies(settings: S3Settings, url: str) -> dict[str, str]:
         with suppress(ValueError):
             address = ipaddress.ip_address(parts.hostname or "")
             is_excluded |= address in ipaddress.ip_network(network.strip(), strict=False)
-    return {parts.scheme: proxy} if proxy and not is_excluded else {}
+    if not proxy or is_excluded:
+        return {}
+    scheme, separator, address_text = proxy.partition("://")
+    if separator and scheme.lower() not in ("http", "https"):
+        raise InvalidRequest(
+            f"Cannot reach {parts.hostname} through a {scheme} proxy. The S3 client needs an HTTP proxy."
+        ).with_remedy(
+            f"Set {parts.scheme.upper()}_PROXY to an HTTP proxy, unset ALL_PROXY, or add {parts.hostname} to "
+            "NO_PROXY."
+        )
+    return {parts.scheme: scheme.lower() + separator + address_text if separator else proxy}

@@ -403,3 +403,23 @@ def test_forbidden_file_is_not_taken_for_a_missing_one(server):
     server.rule = lambda request: server.serve(request) if "list-type" in request.path else denied
     with pytest.raises(PermissionDenied):
         open_files().read("x")
+
+
+@pytest.mark.parametrize("time", ["never", "", "9" * 30])
+def test_invalid_last_modified_fails_only_what_needs_the_time(server, time):
+    def respond(request):
+        response = server.serve(request)
+        headers = [(name, time if name == "Last-Modified" else value) for name, value in response.headers]
+        return response._replace(headers=tuple(headers))
+
+    server.objects["/vault/ours/x"], server.rule = b"123", respond
+    files = open_files()
+    assert (files.read("x"), files.read("x", -2)) == (b"123", b"23")
+    with pytest.raises(InvalidRequest, match="Last-Modified"):
+        files.clock()
+
+
+def test_invalid_number_in_a_header_is_a_malformed_response(server):
+    server.objects["/vault/ours/x"] = b"1"
+    respond_first(server, [ProxyResponse(200, b"2", (*OBJECT_HEADERS, ("x-amz-tagging-count", "many")))])
+    assert open_files().read("x") == b"1"

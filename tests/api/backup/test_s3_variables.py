@@ -295,13 +295,13 @@ def test_connections_are_reused(use, server):
     assert server.n_connections == 1
 
 
-def test_only_large_uploads_wait_for_permission(server, set_variables):
+def test_no_upload_waits_for_100_continue(server, set_variables):
     set_variables(**KEYS, AWS_ENDPOINT_URL=server.url)
     files = open_files()
     files.create("x", [b"1"])
     files.create("large", [bytes(MiB)])
     assert headers_of(server, "PUT")["Expect"] is None
-    assert headers_of(server, "PUT", "/large")["Expect"] == "100-continue"
+    assert headers_of(server, "PUT", "/large")["Expect"] is None
 
 
 def test_botocore_is_imported_on_first_use():
@@ -310,3 +310,15 @@ def test_botocore_is_imported_on_first_use():
         "sys.exit('botocore' in sys.modules)"
     )
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+@pytest.mark.parametrize("name", ["ALL_PROXY", "HTTP_PROXY"])
+def test_socks_proxy_is_refused_and_not_bypassed(server, start_server, set_variables, monkeypatch, name):
+    set_variables(**KEYS, AWS_ENDPOINT_URL=server.url)
+    monkeypatch.setenv(name, start_server().url.replace("http://", "socks5://anna:hunter2@"))
+    with pytest.raises(InvalidRequest, match="NO_PROXY") as refused:
+        open_files().create("x", [b"1"])
+    assert "hunter2" not in str(refused.value)
+    assert not server.requests
+    monkeypatch.setenv("NO_PROXY", "127.0.0.1")
+    assert open_files().create("x", [b"1"])
