@@ -410,8 +410,8 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
     async def copy(self, name: str, to: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
         """Copy an object within the bucket atomically.
 
-        The copy keeps the metadata and modification time of the source. For objects larger than 128 KiB, both
-        names share the stored data.
+        The copy keeps the source's metadata, and its modification time unless it replaces an object. For
+        objects larger than 128 KiB, both names share the stored data.
 
         Args:
             name: The name of the source object.

@@ -168,7 +168,7 @@ class VersionMethods:
     ) -> ObjectInfo:
         """Atomically write a copy of a version as the current one, without transferring its data.
 
-        The copy keeps the metadata and the modification time, but not the locks.
+        The copy keeps the metadata but not the locks. It keeps the modification time only under a free name.
 
         Args:
             name: The name of the object.

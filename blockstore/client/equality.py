@@ -14,14 +14,18 @@ from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import Entry, ListKeys
 from blockstore.errors import Corrupt
 from blockstore.ids import MiB
+from blockstore.models.object_time import is_same_write
 
 COMPARED_BYTES = 8 * MiB
 """Bytes that one step of a comparison reads from each side."""
 
 
 def may_be_equal(old: Entry, new: Entry) -> bool:
-    """Return False if size, checksum or metadata already show that two versions differ."""
-    return (old.size, old.crc, old.meta) == (new.size, new.crc, new.meta)
+    """Return False if size, checksum or metadata already show that two versions differ.
+
+    The new time that an object got from a restore is no difference.
+    """
+    return (old.size, old.crc) == (new.size, new.crc) and is_same_write(old.meta, new.meta, new.crc)
 
 
 async def compare_values(

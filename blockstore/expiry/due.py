@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from blockstore.codec.messages import Entry, Marks
 from blockstore.expiry.rules import Expiry
 from blockstore.expiry.undo_log import DueGroup, RuleDigests, effect_digest, id_digest
-from blockstore.models.bucket import decode_meta, prefix_key
+from blockstore.models.bucket import decode_object_record, prefix_key
 from blockstore.models.s3_metadata import find_tags
 
 DAY_SECONDS: Final = 86_400
@@ -66,10 +66,10 @@ class _ActiveRule(NamedTuple):
         rule = self.rule
         if not entry.key.startswith(self.prefix) or not matches_size(rule, entry.size):
             return False
-        modified, metadata = decode_meta(entry.meta)
-        if not self.limit.covers(modified, entry.sequence):
+        record = decode_object_record(entry.meta)  # An import is younger than the time that it has kept.
+        if not self.limit.covers(max(record.modified, record.first_time), entry.sequence):
             return False
-        return not rule.tags or rule.tags.items() <= find_tags(metadata).items()
+        return not rule.tags or rule.tags.items() <= find_tags(record.metadata).items()
 
 
 class DueSelector:

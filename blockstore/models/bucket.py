@@ -5,13 +5,14 @@ are different objects. `.`, `..`, `a//b` and names with newlines are valid, and 
 must reject them. Names sort bytewise, which for UTF-8 is code point order.
 
 An object's metadata record is the MessagePack array `[1, modified, {key: value}]`: the format version, the
-Unix time and the user's metadata. A copy appends its origin (`copy_origin.py`). The storage engine treats the
-record as opaque, checksummed bytes.
+Unix time and the user's metadata. A copy appends its origin (`copy_origin.py`), and a change of the time
+appends the original one (`object_time.py`).
 """
 
 from __future__ import annotations
 
 import re
+import struct
 from collections.abc import Mapping
 from typing import Final
 
@@ -38,6 +39,7 @@ class ObjectInfo(msgspec.Struct, frozen=True, gc=False):
         size: The size in bytes.
         etag: Identifies this version. It consists of the sequence number and the checksum, in hexadecimal.
         modified: The Unix time of the write, according to the clock of the client that wrote the object.
+            An object that replaces another one always gets a later time, also from a copy, rename or restore.
         metadata: The user-defined metadata.
         sequence: The sequence number of the write within the bucket.
     """
@@ -158,7 +160,19 @@ class _CopiedMeta(_Meta, frozen=True, array_like=True, gc=False):
     origin: bytes = b""
 
 
-_decode_copied = msgspec.msgpack.Decoder(_CopiedMeta).decode
+class ObjectRecord(_CopiedMeta, frozen=True, array_like=True, gc=False):
+    """All fields of a metadata record. `written` is None unless `modified` was set after the write."""
+
+    written: float | None = None
+
+    @property
+    def first_time(self) -> float:
+        """The time at which the object's bytes were written."""
+        return self.modified if self.written is None else self.written
+
+
+_decode_record = msgspec.msgpack.Decoder(ObjectRecord).decode
+_pack_time = struct.Struct(">d").pack
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(_Meta).decode
 
@@ -186,10 +200,39 @@ def with_origin(meta: bytes, origin: bytes) -> bytes:
 
 def decode_origin(meta: bytes) -> bytes:
     """Return the origin in a metadata record, which is empty unless a copy wrote the object."""
+    return decode_object_record(meta).origin
+
+
+def encode_object_record(record: ObjectRecord) -> bytes:
+    """Encode a metadata record, without the optional fields that it does not need."""
+    if record.written is not None:
+        return _encode(record)
+    return with_origin(_encode(_Meta(META_VERSION, record.modified, record.metadata)), record.origin)
+
+
+def decode_object_record(meta: bytes) -> ObjectRecord:
+    """Return all fields of a metadata record."""
     try:
-        return _decode_copied(meta).origin
+        record = _decode_record(meta)
     except MALFORMED as error:
         raise _decode_error(meta, error) from None
+    if record.version != META_VERSION:
+        raise UnknownFormat("An object's metadata", record.version, META_VERSION)
+    return record
+
+
+def try_decode_object_record(meta: bytes) -> ObjectRecord | None:
+    """Return all fields of a metadata record, or None if the bytes are something else."""
+    try:
+        record = _decode_record(meta)
+    except MALFORMED:
+        return None
+    return record if record.version == META_VERSION else None
+
+
+def is_dated_before(meta: bytes, time: float) -> bool:
+    """Return True if a record's `modified` is before `time`. Every put checks this, so nothing is decoded."""
+    return meta[3:11] < _pack_time(time)  # Positive big-endian floats sort like their bytes.
 
 
 def _decode_error(meta: bytes, error: Exception) -> Corrupt | UnknownFormat:

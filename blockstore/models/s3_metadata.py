@@ -7,6 +7,7 @@ entries and need no new metadata format.
     :upload        the multipart upload that created the object
     :upload-lock   `MODE/UNTIL/HOLD`, the lock that this upload requested; it protects nothing by itself
     :import        `SOURCE/CRC32C`, where SOURCE is a hash of the imported S3 object version
+    :import-source the mark of `objects/import_marks.py`
     :import-id     the ID that a version had in the S3 bucket from which its history was imported
     :content-type  the header as it was sent; likewise for the rest of `STORED_HEADERS`
     :tags          the object's tags as a JSON object
@@ -32,6 +33,7 @@ UPLOAD: Final = ":upload"
 UPLOAD_LOCK: Final = ":upload-lock"
 IMPORT: Final = ":import"
 IMPORT_ID: Final = ":import-id"
+IMPORT_SOURCE: Final = ":import-source"
 TAGS: Final = ":tags"
 NATIVE_ETAG: Final = ":native-etag"
 CHECKSUM: Final = ":checksum"
@@ -44,7 +46,7 @@ STORED_HEADERS: Final = (
 )  # fmt: skip
 
 _CONTENT_ENTRIES: Final = (
-    ETAG, UPLOAD, UPLOAD_LOCK, IMPORT, IMPORT_ID, NATIVE_ETAG, CHECKSUM, PART_CHECKSUMS, PARTS,
+    ETAG, UPLOAD, UPLOAD_LOCK, IMPORT, IMPORT_ID, IMPORT_SOURCE, NATIVE_ETAG, CHECKSUM, PART_CHECKSUMS, PARTS,
 )  # fmt: skip
 
 _is_etag = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?").fullmatch
@@ -79,8 +81,8 @@ def count_parts(metadata: Mapping[str, str], crc: int) -> int:
 def write_mark(metadata: Mapping[str, str], crc: int, modified: float) -> str:
     """Return a value that identifies one write of an object's bytes.
 
-    It survives everything that keeps the metadata record intact, such as a rename or a restore. A put sets a
-    new time, so its mark differs even if it reuses the metadata.
+    A put sets a new time, so its mark differs even if it reuses the metadata. A rename or a restore that
+    sets one also renews the marks (`object_time.py`).
     """
     write = f"{metadata.get(ETAG, '')}/{crc:08x}/{modified.hex()}"
     return hashlib.blake2s(write.encode(), digest_size=8).hexdigest()

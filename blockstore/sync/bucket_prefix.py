@@ -11,7 +11,7 @@ from blockstore.client.reads.probe import KeyRange, probe_ranges
 from blockstore.codec.messages import Entry
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import Corrupt, FirstCopyIncomplete, InvalidRequest, NotFound, data_of
-from blockstore.models.bucket import decode_origin, info_of, key_of, name_of, prefix_key
+from blockstore.models.bucket import decode_object_record, decode_origin, info_of, key_of, name_of, prefix_key
 from blockstore.models.copy_origin import object_version
 from blockstore.objects.checksums import checksum_in_etag
 from blockstore.objects.reading import KeyPageCursor, ReadMethods
@@ -205,5 +205,5 @@ def _attributes_of(entry: Entry) -> SyncAttributes:
     info = info_of(entry.key, entry.sequence, entry.meta, entry.size, entry.crc)
     return SyncAttributes(
         info.size, parse_mtime(info.metadata), checksum_in_etag(info.etag), object_version(info),
-        int(info.modified * 1e9), decode_origin(entry.meta),
+        int(decode_object_record(entry.meta).first_time * 1e9), decode_origin(entry.meta),
     )  # fmt: skip

@@ -27,7 +27,7 @@ from blockstore.backup.archive.verify import pair_items
 from blockstore.backup.repository import Repository
 from blockstore.backup.restore.plan import RestoreStep
 from blockstore.backup.restore.tree import list_tree_items, reserve_inode_numbers
-from blockstore.backup.restore.writer import apply_restore
+from blockstore.backup.restore.writer import apply_restore, keeping_times
 from blockstore.backup.snapshot_reader import OnProgress
 from blockstore.backup.volume import BackupVolume
 from blockstore.backup.volume_settings import QUOTA, restore_volume_setting
@@ -123,7 +123,7 @@ def _restore(
         version = repository.read_version(manifest.version if snapshot is None else snapshot.version)
         if version.kind == "tree":
             reserve_inode_numbers(repository, version, volume)
-        steps = _list_steps(volume, repository, previous, version)
+        steps = keeping_times(_list_steps(volume, repository, previous, version), volume)
         for key, error in apply_restore(steps, volume, repository, on_progress)[1]:
             raise Corrupt(f"{data_of(key)} in the archive", str(error).rstrip("."))
         if snapshot is not None:

@@ -17,7 +17,7 @@ from blockstore.backup.listing import ListingItem
 from blockstore.backup.repository import Repository
 from blockstore.backup.restore.plan import OnStep, RestoreStep
 from blockstore.backup.restore.tree import list_tree_items, reserve_inode_numbers
-from blockstore.backup.restore.writer import apply_restore, delete_keys
+from blockstore.backup.restore.writer import apply_restore, delete_keys, keeping_times
 from blockstore.backup.volume import BackupVolume
 from blockstore.client.session import VolumeSession
 from blockstore.codec.feature_level import LEVEL_WITH_SNAPSHOT_IMPORTS
@@ -96,7 +96,7 @@ class StateReplay:
             repository,
             lambda step: self._on_progress(1, step.item.size),
         )
-        _, damaged = apply_restore(steps, volume, repository, self._on_progress)
+        _, damaged = apply_restore(keeping_times(steps, volume), volume, repository, self._on_progress)
         delete_keys(volume, [key for key, _ in damaged])  # They would keep the value of an earlier state.
         self._previous = state
         return damaged

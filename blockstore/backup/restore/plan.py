@@ -6,18 +6,22 @@ stay, and the rest are written. A restore in place also deletes the keys that th
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from blockstore.backup.compare import batch_items, find_differing, is_unchanged_since, may_be_equal
+from blockstore.backup.compare import batch_items, find_differing, is_unchanged_since
 from blockstore.backup.listing import ListingItem
 from blockstore.backup.pack_reader import BATCH_BYTES
 from blockstore.backup.repository import Repository
 from blockstore.backup.volume import BackupVolume
 from blockstore.client.history import successor
+from blockstore.client.versions import fetch_versioning
 from blockstore.codec.files.backup_file import DELETED, VersionRecord
 from blockstore.codec.messages import Entry
+from blockstore.config import OPERATION_SECONDS
+from blockstore.models.object_time import is_same_write, with_kept_time, with_time
 
 
 def find_unreadable(volume: BackupVolume, values: Sequence[tuple[bytes, int]]) -> set[bytes]:
@@ -111,6 +115,8 @@ class RestorePlan:
 
     def find_steps(self, on_compared: OnStep = lambda n_keys, n_bytes: None) -> Iterator[RestoreStep]:
         """Yield the steps in key order."""
+        is_bucket = self._version.kind == "bucket"
+        is_versioned = is_bucket and has_versions(self._volume)
         for step in find_differing(
             self._skip_readable(self._list_candidates(), on_compared),
             lambda step: step.item if step.may_be_equal else None,
@@ -120,7 +126,7 @@ class RestorePlan:
         ):
             if step.may_be_equal or step.is_unchanged:
                 self._differing.add(step.key)
-            yield step
+            yield _date(step, is_versioned=is_versioned) if is_bucket else step
 
     def _skip_readable(self, steps: Iterator[RestoreStep], on_compared: OnStep) -> Iterator[RestoreStep]:
         """Yield the steps, except those for unchanged values that the volume can still read."""
@@ -148,7 +154,7 @@ class RestorePlan:
             if entry is None or entry.key != key:
                 yield RestoreStep(key, item, False)
                 continue
-            if not may_be_equal(item, entry) or key in self._differing:
+            if not _may_be_equal(item, entry) or key in self._differing:
                 yield RestoreStep(key, item, True)
             elif entry.sequence > self._compared_until:
                 is_unchanged = self._is_unchanged(item, entry)
@@ -161,6 +167,25 @@ class RestorePlan:
     def _is_unchanged(self, item: ListingItem, entry: Entry) -> bool:
         """Return True if the entry is known to be unchanged since the backup version."""
         return is_unchanged_since(self._version, self._volume, item, entry)
+
+
+def has_versions(volume: BackupVolume) -> bool:
+    """Return True if versioning has ever been enabled for the bucket."""
+    return volume.run(lambda session: fetch_versioning(session, OPERATION_SECONDS)) is not None
+
+
+def _may_be_equal(item: ListingItem, entry: Entry) -> bool:
+    """Unlike a backup, a restore ignores the new time that an earlier restore gave the object."""
+    return (item.size, item.crc) == (entry.size, entry.crc) and is_same_write(item.meta, entry.meta, item.crc)
+
+
+def _date(step: RestoreStep, *, is_versioned: bool) -> RestoreStep:
+    """Give an object the current time if it replaces another one. Otherwise it keeps that of the backup."""
+    item = step.item
+    if item.is_deleted or not (step.exists or is_versioned):
+        return step
+    meta = with_time(item.meta, item.crc, time.time()) if step.exists else with_kept_time(item.meta)
+    return step._replace(item=item._replace(meta=meta))
 
 
 def _removal(key: bytes) -> RestoreStep:

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from itertools import islice
 from typing import Protocol
 
 from blockstore.backup.listing import ListingItem
 from blockstore.backup.pack_reader import ValuePart, read_values
 from blockstore.backup.repository import Repository
-from blockstore.backup.restore.plan import OnStep, RestoreCounts, RestoreStep
+from blockstore.backup.restore.plan import OnStep, RestoreCounts, RestoreStep, has_versions
+from blockstore.backup.volume import BackupVolume
 from blockstore.client.session import ValueSource
 from blockstore.codec.messages import ANY, KeyWrite
 from blockstore.config import BATCH_KEYS_MAX, INLINE_BYTES_MAX
@@ -75,6 +77,19 @@ def delete_keys(volume: WriteTarget, keys: Sequence[bytes]) -> None:
         volume.change(
             [KeyWrite(key, None, 0, 0, ANY) for key in keys[start : start + DELETES_PER_REQUEST]], ()
         )
+
+
+def keeping_times(steps: Iterator[RestoreStep], volume: BackupVolume) -> Iterator[RestoreStep]:
+    """Yield the steps so that they rebuild a state with its exact times.
+
+    An object that replaces another one would get a later time. The old object is therefore deleted first,
+    unless that would leave a delete marker.
+    """
+    must_delete = volume.view.kind == "bucket" and not has_versions(volume)
+    while batch := list(islice(steps, DELETES_PER_REQUEST)):
+        if must_delete:
+            delete_keys(volume, [step.key for step in batch if step.exists and not step.item.is_deleted])
+        yield from batch
 
 
 def _write_of(key: bytes, item: ListingItem) -> KeyWrite:

@@ -259,6 +259,12 @@ class ClockRecord(_Record, frozen=True, tag=65):
     time: float
 
 
+class ObjectClockRecord(_Record, frozen=True, tag=70):
+    """The Unix time for the following replacements of objects (`object_times.py`). Level 9."""
+
+    time: float
+
+
 class VersionsRecord(_Record, frozen=True, tag=66):
     """Changes of single versions, with the fields of `ChangeVersions`. Written from level 6 on."""
 
@@ -517,6 +523,7 @@ JournalRecord = (
     | MarkedEpochRecord
     | MarkRecord
     | ClockRecord
+    | ObjectClockRecord
     | MovedRecord
     | MergedRecord
     | AnchorReleasedRecord

@@ -19,7 +19,7 @@ from blockstore.errors import Corrupt, NotFound, PreconditionFailed, Unavailable
 from blockstore.gateway.objects.buckets import OpenBucket
 from blockstore.gateway.objects.local_download import LocalDownload
 from blockstore.ids import MiB
-from blockstore.models.bucket import decode_meta, key_of
+from blockstore.models.bucket import decode_meta, decode_object_record, key_of
 from blockstore.models.s3_metadata import s3_etag
 from blockstore.runtime.http.messages import HttpResponse
 
@@ -68,12 +68,18 @@ class VersionIsMarker(Exception):
         self.stamp = stamp
 
 
+def find_last_modified(entry: Entry, stamp: Stamp) -> float:
+    """Return the time that S3 reports for a version: that of its creation, unless it was given another."""
+    record = decode_object_record(entry.meta)
+    return stamp.created if stamp.created and record.written is None else record.modified
+
+
 class ObjectDownload:
     """A byte range of one object version. Reads fail rather than mix in data from another version.
 
     Attributes:
-        modified: The time in the object's metadata, which a rename or a restore preserves.
-        last_modified: The time that S3 reports. For a version, that is when it was created.
+        modified: The time in the object's metadata, to which its checksum is bound.
+        last_modified: The time that S3 reports (`find_last_modified`).
         created_sequence: The sequence of the write. Unlike the entry's, it survives changes of a version.
         stamp: The version's ID and locks. In a snapshot it is None, because an index has no stamps.
     """
@@ -87,7 +93,7 @@ class ObjectDownload:
         self.modified, self.metadata = decode_meta(entry.meta)
         self.stamp = stamp = stamp_of(entry) if entry.stamp and not at else None
         self.created_sequence = stamp.id if stamp else entry.sequence
-        self.last_modified = stamp.created if stamp and stamp.created else self.modified
+        self.last_modified = find_last_modified(entry, stamp) if stamp else self.modified
         self.etag = s3_etag(self.metadata, self.created_sequence, entry.crc, self.modified)
         self.start, self.end = span.within(entry.size)
         self._position, self._crc = self.start, 0

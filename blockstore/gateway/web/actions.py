@@ -31,7 +31,7 @@ from blockstore.gateway.web.layout import WebPage, title_of
 from blockstore.gateway.web.urls import WebPath, text_of
 from blockstore.gateway.web.viewer import Viewer
 from blockstore.models.bucket import ObjectInfo, check_bucket_name, crc_of_etag, encode_meta, key_of
-from blockstore.models.s3_checksums import find_checksum, with_checksum
+from blockstore.models.object_time import with_time
 from blockstore.objects.copying import supports_key_mutations
 from blockstore.objects.versions.log import fetch_log
 from blockstore.objects.versions.reading import check_not_marker, object_info_of, ref_of
@@ -104,7 +104,7 @@ async def fetch_change(bucket: OpenBucket, web_path: WebPath) -> ObjectChange:
 async def apply_change(bucket: OpenBucket, web_path: WebPath, token: str) -> ObjectChange:
     """Delete or restore the file, and return what was changed.
 
-    A restore keeps all metadata but sets a new modification time, so that caches and sync tools notice it.
+    A restore keeps all metadata. If it replaces a file, it sets a new time, so that caches notice it.
 
     Raises:
         PreconditionFailed: The state is not the one that `token` identifies. Nothing was changed.
@@ -116,17 +116,14 @@ async def apply_change(bucket: OpenBucket, web_path: WebPath, token: str) -> Obj
         raise PreconditionFailed(
             f"Object {web_path.name!r} has changed since the confirmation page was loaded."
         )
+    meta = None if change.restored is None or change.expected == ABSENT else _encode_as_new(change.restored)
     if change.restored is None:
         await session.request(Delete(key, change.expected), None)
     elif (source := change.source) is not None:
-        mutation = KeyMutation(
-            key, _encode_as_new(change.restored), expected=change.expected, source=source.key
-        )
+        mutation = KeyMutation(key, meta, expected=change.expected, source=source.key)
         await session.request(ChangeKeys((mutation,), ((source.key, source.sequence),)), None)
     elif await supports_key_mutations(session, None):
-        mutation = KeyMutation(
-            key, _encode_as_new(change.restored), expected=change.expected, source=key, at=change.at
-        )
+        mutation = KeyMutation(key, meta, expected=change.expected, source=key, at=change.at)
         await session.request(ChangeKeys((mutation,)), None)
     else:
         raise InvalidRequest("Restoring in the web UI requires that no node runs release 0.1.0.")
@@ -134,11 +131,8 @@ async def apply_change(bucket: OpenBucket, web_path: WebPath, token: str) -> Obj
 
 
 def _encode_as_new(info: ObjectInfo) -> bytes:
-    """Encode a version's metadata with the current time, to which its S3 checksum must be bound again."""
-    metadata, crc, now = info.metadata, crc_of_etag(info.etag), time.time()
-    if checksum := find_checksum(metadata, crc, info.modified):
-        metadata = with_checksum(metadata, checksum, crc, now)
-    return encode_meta(metadata, now)
+    """Encode a version's metadata with the current time."""
+    return with_time(encode_meta(info.metadata, info.modified), crc_of_etag(info.etag), time.time())
 
 
 class WebActions:

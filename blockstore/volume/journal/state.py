@@ -40,6 +40,7 @@ from blockstore.codec.files.journal_record import (
     MirroredChangeRecord,
     MirroredVersionsRecord,
     MovedRecord,
+    ObjectClockRecord,
     PlacedRecord,
     PutRecord,
     RequestRecord,
@@ -108,6 +109,7 @@ from blockstore.volume.journal.audit_outbox import OutboxEntry, build_entry
 from blockstore.volume.journal.join import join_versions
 from blockstore.volume.journal.marks import NO_PROMISE, begin_period
 from blockstore.volume.journal.numeric_fields import read_number, with_numbers
+from blockstore.volume.journal.object_times import date_replacement, date_revival, is_same_object
 from blockstore.volume.journal.quota import check_quota
 from blockstore.volume.journal.roles import check_transfer, choose_sequence, find_refusal, next_role
 from blockstore.volume.journal.segments import SegmentTracker
@@ -140,6 +142,7 @@ _OK = Ok()
 _CLOCK = (
     "clock"  # The name under which a checkpoint stores the time of the last `ClockRecord` with the settings.
 )
+_OBJECT_CLOCK = "object-clock"  # The same for the last `ObjectClockRecord`.
 _AUDITED = frozenset(AUDITED_TYPES.values())
 
 
@@ -172,6 +175,7 @@ class VolumeState:
         self.versioning: VersioningSetting | None = None  # The decoded setting.
         self._versioning_state = UNVERSIONED
         self.clock = 0.0
+        self.object_clock = 0.0  # 0 while the rule for objects' times is off (`object_times.py`).
         self.role = RoleState()
         self.marks: StoredMarks | None = None
         self.overridden_bytes = 0
@@ -284,6 +288,8 @@ class VolumeState:
                 self.chunks.foreign.clear()
         elif isinstance(record, ClockRecord):
             self.clock = record.time
+        elif isinstance(record, ObjectClockRecord):
+            self.object_clock = record.time
         elif isinstance(record, MarkRecord):
             self.marks = begin_period(self.marks, record.until, self.changed)
         elif isinstance(record, EpochRecord):
@@ -382,13 +388,30 @@ class VolumeState:
         if self.quota is not None:
             check_quota(self.quota, self.map, sizes, self.versioning)
 
-    def _store(self, key: bytes, version: StoredVersion, *, is_restore: bool = False) -> None:
-        """Store the outcome of an ordinary change, whose references the caller has added."""
+    def _store(
+        self, key: bytes, version: StoredVersion, *, is_restore: bool = False, source: bytes = b""
+    ) -> None:
+        """Store the outcome of an ordinary change, whose references the caller has added.
+
+        `source` is the key from which the version has its metadata, unless the client sent that.
+        """
+        if self.object_clock and (source or self.map.state_of(key)[0] is not None):
+            version = self._date(key, version, source, is_restore=is_restore)
         if self.versioning is None or key < FIRST_VISIBLE_KEY:
             self._free_versions(self.map.put(key, version, self.newest_seen))
         else:
             setting = setting_for_restore(self.versioning, self.map, key) if is_restore else self.versioning
             self._update(plan_write(setting, self.map, key, version, self.clock))
+
+    def _date(self, key: bytes, version: StoredVersion, source: bytes, *, is_restore: bool) -> StoredVersion:
+        """Apply the rule for objects' times."""
+        if key < FIRST_VISIBLE_KEY or version.meta is None:
+            return version
+        if (old := self.map.find(key)) is not None:
+            return date_replacement(old, version, self.object_clock, is_reused=bool(source))
+        if self.versioning is not None and source and (is_restore or object_key(source) == key):
+            return date_revival(version)
+        return version
 
     def _update(self, updates: Sequence[KeyUpdate]) -> None:
         """Apply the updates of a versioned bucket."""
@@ -487,7 +510,8 @@ class VolumeState:
         for key, version in versions:  # Add references before freeing any, because keys may swap values.
             self._add_references(key, version)
         for mutation, (key, version) in zip(record.mutations, versions, strict=True):
-            self._store(key, version, is_restore=bool(mutation.at))
+            source = mutation.source if mutation.meta is None else b""
+            self._store(key, version, is_restore=bool(mutation.at), source=source)
         return WriteResponse(sequence, self._versioning_state)
 
     def _outcome(
@@ -635,6 +659,8 @@ class VolumeState:
             snapshot_version = self.map.find(key, at)
             if is_restored(self.map.find(target), snapshot_version):
                 continue
+            if self.object_clock and is_same_object(self.map.find(target), snapshot_version):
+                continue
             if snapshot_version is None:
                 version = StoredVersion(sequence, None)
             else:
@@ -647,7 +673,7 @@ class VolumeState:
                     snapshot_version.crc,
                     snapshot_version.extents,
                 )
-            self._store(target, version, is_restore=True)
+            self._store(target, version, is_restore=True, source=key)
         return WriteResponse(sequence, self._versioning_state)
 
     def _change_setting(self, record: SettingRecord) -> Ok:
@@ -883,7 +909,8 @@ class VolumeState:
         self, journal_chunk: ChunkId, journal_offset: int, runs: tuple[RunInfo, ...]
     ) -> CheckpointManifest:
         """Return a checkpoint head with all current state except the index and the chunk table."""
-        clock = {_CLOCK: self.clock.hex().encode()} if self.clock else {}
+        times = {_CLOCK: self.clock, _OBJECT_CLOCK: self.object_clock}
+        clock = {name: time.hex().encode() for name, time in times.items() if time}
         return CheckpointManifest(
             self.sequence,
             journal_chunk,
@@ -911,6 +938,7 @@ class VolumeState:
         self.anchors = {anchor.anchor: anchor for anchor in head.anchors}
         self._note_anchors()
         settings = dict(head.settings)
+        self.object_clock = float.fromhex(settings.pop(_OBJECT_CLOCK, b"0").decode())
         self.clock = float.fromhex(settings.pop(_CLOCK, b"0").decode())
         self.settings, self.marks = settings, head.marks
         self._note_settings()
@@ -937,6 +965,7 @@ _KeylessRecord = (
     | EpochRecord
     | FlattenedRecord
     | MarkRecord
+    | ObjectClockRecord
     | PlacedRecord
     | RevisionRecord
     | RoleRecord

@@ -19,9 +19,9 @@ from typing import assert_never
 import trio
 
 from blockstore.backoff import backoff_delay
-from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_VOLUME_SETTINGS
+from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_OBJECT_TIMES, LEVEL_WITH_VOLUME_SETTINGS
 from blockstore.codec.files.control_record import VolumeRecord
-from blockstore.codec.files.journal_record import MarkRecord, RoleRecord, adds_data
+from blockstore.codec.files.journal_record import MarkRecord, ObjectClockRecord, RoleRecord, adds_data
 from blockstore.codec.files.run_file import Result
 from blockstore.codec.messages import (
     QUOTA_SETTING,
@@ -64,6 +64,7 @@ from blockstore.volume.journal.block_fetcher import RunBlockFetcher
 from blockstore.volume.journal.checkpoint_driver import Checkpointer
 from blockstore.volume.journal.control_record import ControlRecordWriter, Deposed
 from blockstore.volume.journal.marks import NO_PROMISE, UNKNOWN_TIME
+from blockstore.volume.journal.object_times import needs_clock
 from blockstore.volume.journal.owner import OnResult, OwnerCore
 from blockstore.volume.journal.owner_context import OwnerContext
 from blockstore.volume.journal.state import changes_versioning
@@ -568,6 +569,14 @@ class VolumeService:
         self.schedule.before_change()
         if self._promises is not None and (promise := self._promises.renew(self._services.clock.now(), wall)):
             self.journal.core.add(MarkRecord(promise), None, None)
+            self.journal.wake()
+        if (
+            self.record.kind == "bucket"
+            and needs_clock(record, wall, is_enforced=self.state.object_clock != 0)
+            and common_level >= LEVEL_WITH_OBJECT_TIMES
+            and not self.state.role.is_read_only
+        ):
+            self.journal.core.add(ObjectClockRecord(float(wall)), None, None)
             self.journal.wake()
         if self.core.may_be_versioned or changes_versioning(record):
             self._versions.journal_time(wall)

@@ -44,15 +44,12 @@ async def test_exists(store: aio.Store, bucket: aio.Bucket) -> None:
 async def test_copy_preserves_data_and_metadata(bucket: aio.Bucket) -> None:
     for size in SIZES:
         original = await bucket.put("from", some_bytes(size), metadata={"size": str(size)})
-        await bucket.put("to", b"replaced")
+        replaced = await bucket.put("to", b"replaced")
         await bucket.copy("from", "to")
         await bucket.put("from", b"changed since")
         copied = await bucket.stat("to")
-        assert (copied.size, copied.metadata, copied.modified) == (
-            size,
-            {"size": str(size)},
-            original.modified,
-        )
+        assert (copied.size, copied.metadata) == (size, {"size": str(size)})
+        assert copied.modified > replaced.modified > original.modified
         assert await bucket.get("to") == some_bytes(size)
     assert await bucket.snapshots() == []
 

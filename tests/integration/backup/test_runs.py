@@ -161,7 +161,7 @@ def test_restore_reverts_a_prefix_of_a_bucket(harness: BackupHarness) -> None:
         for entry in harness.bucket.list()
     }
     result = harness.back_up()
-    harness.bucket.put("a/2", b"changed")
+    changed = harness.bucket.put("a/2", b"changed")
     harness.bucket.put("a/new", b"")
     harness.bucket.put("b", b"elsewhere")
     harness.bucket.delete_many(["a/9", "a/10", "a/5"])
@@ -184,6 +184,9 @@ def test_restore_reverts_a_prefix_of_a_bucket(harness: BackupHarness) -> None:
         for entry in harness.bucket.list()
     }
     assert after.pop("b")[0] == b"elsewhere"
+    data, modified, metadata = after.pop("a/2")
+    assert modified > changed.modified
+    assert (data, metadata) == before.pop("a/2")[::2]
     assert after == before
 
 

@@ -384,6 +384,9 @@ TEXTS = {
     "bucket-origin": FuzzTarget(
         bucket.decode_origin, [bucket.with_origin(bucket.encode_meta({"a": "b"}, 1.5), bytes(16))]
     ),
+    "bucket-record": FuzzTarget(
+        bucket.decode_object_record, [bucket.encode_object_record(bucket.ObjectRecord(1, 2.5, {}, b"", 1.5))]
+    ),
     "copy-record": _copy_record(),
     "expiry-rules": _expiry_rules(),
     "expiry-undo": _expiry_undo(),

@@ -114,6 +114,7 @@ PURE_MODULES = {
     "models": "*",
     "node": "scrub staging throttle",
     "node/disk": "allocation fence fragment inventory latency recovery reserved_slots slots stats workspace",
+    "objects": "import_marks",
     "objects/versions": "point_in_time",
     "placement": "*",
     "runtime": "deadlines",
@@ -126,8 +127,8 @@ PURE_MODULES = {
         floors indexes inventory open_groups pressure rebalance repair space table table_snapshot victims
     """,
     "volume/journal": """
-        audit_outbox checkpoint join marks numeric_fields owner quota roles segments sessions snapshot_notes
-        shortfall state tail takeover value_cache writer
+        audit_outbox checkpoint join marks numeric_fields object_times owner quota roles segments sessions
+        snapshot_notes shortfall state tail takeover value_cache writer
     """,
     "volume/lsm": "*",
     "volume/versions": "*",

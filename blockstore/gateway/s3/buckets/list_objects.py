@@ -18,6 +18,7 @@ from blockstore.codec.messages import Entry, ListKeys
 from blockstore.codec.versions import Stamp
 from blockstore.errors import NotFound
 from blockstore.gateway.objects.buckets import OpenBucket
+from blockstore.gateway.objects.reading import find_last_modified
 from blockstore.gateway.s3.checksums import algorithm_elements
 from blockstore.gateway.s3.errors import S3Error
 from blockstore.gateway.s3.request import S3Request, check_name
@@ -115,7 +116,7 @@ def describe_content(entry: Entry, stamp: Stamp | None) -> tuple[float, str]:
     algorithm = "" if checksum is None else algorithm_elements(checksum.algorithm, checksum.type)
     # Digits need no escaping, which would be much of a listing's cost.
     elements = f"<ETag>&quot;{etag}&quot;</ETag>{algorithm}<Size>{entry.size}</Size>{_STORAGE_CLASS}"
-    return stamp.created if stamp and stamp.created else modified, elements
+    return find_last_modified(entry, stamp) if stamp else modified, elements
 
 
 def _common_elements(call: S3Request, page: S3ListingPage, per_object: str) -> list[str]:

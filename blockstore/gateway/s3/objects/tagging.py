@@ -10,6 +10,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
+from msgspec.structs import replace
+
 from blockstore.codec.feature_level import LEVEL_WITH_KEY_MUTATIONS
 from blockstore.codec.messages import ChangeKeys, ChangeVersions, KeyMutation, VersionStep
 from blockstore.codec.versions import Stamp, is_head
@@ -24,7 +26,11 @@ from blockstore.gateway.s3.request import S3Request
 from blockstore.gateway.s3.snapshot_folder import locate_indexed
 from blockstore.gateway.s3.tags import OBJECT_TAGS_MAX, tagging_document, tags_of_document
 from blockstore.gateway.s3.versions.headers import version_headers
-from blockstore.models.bucket import METADATA_BYTES_MAX, decode_origin, encode_meta, with_origin
+from blockstore.models.bucket import (
+    METADATA_BYTES_MAX,
+    decode_object_record,
+    encode_object_record,
+)
 from blockstore.models.s3_metadata import (
     PART_CHECKSUMS,
     find_tags,
@@ -87,7 +93,7 @@ async def _replace_tags(call: S3Request, bucket: OpenBucket, tags: Mapping[str, 
         pinned = with_pinned_etag(version.metadata, version.created_sequence, entry.crc, version.modified)
         metadata = shrink_to_fit(with_tags(pinned, tags), PART_CHECKSUMS)
         check_metadata_fits(metadata)
-        meta = with_origin(encode_meta(metadata, version.modified), decode_origin(entry.meta))
+        meta = encode_object_record(replace(decode_object_record(entry.meta), metadata=metadata))
         mutation = KeyMutation(entry.key, meta, expected=entry.sequence, source=entry.key)
         with suppress(PreconditionFailed):
             if entry.stamp or await bucket.fetch_versioning() is not None:

@@ -114,7 +114,9 @@ def _version_element(name: str, entry: Entry, stamp: Stamp | None) -> str:
         element, modified, content = "DeleteMarker", stamp.created, ""
     else:
         element, (modified, content) = "Version", describe_content(entry, stamp)
-    # SDKs return versions and markers in two lists, which clients merge by their times.
+    # SDKs return versions and markers in two lists, which clients merge by their times. A restored or
+    # imported version may have kept a time from before a marker, so this listing shows its creation.
+    modified = stamp.created if stamp and stamp.created else modified
     date = precise_iso_date(int(modified * 1_000) if stamp else int(modified) * 1_000)
     version = leaf("VersionId", format_version_id(stamp) if stamp else "null")
     latest = leaf("IsLatest", is_head(entry.key))
