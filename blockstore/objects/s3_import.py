@@ -4,12 +4,13 @@ An ETag is often the MD5 of the data, or of the MD5s of its parts, but under SSE
 like one. If it does not match, the data is trusted when the connection is protected, and otherwise read a
 second time to compare.
 
-Headers, user metadata and the ETag are stored as the S3 gateway stores them (`models/s3_metadata.py`). Unless
-the source has an `mtime` entry, its modification time becomes one, as `cp -r` and rclone expect.
+Headers, user metadata, tags and the ETag are stored as the S3 gateway stores them (`models/s3_metadata.py`).
+An object keeps its modification time unless it replaces another one. That time also becomes the entry
+`mtime`, as `cp -r` and rclone expect, unless the source has one.
 
 Each copy records which version of the source it holds. An object is skipped only if the listing still shows
-that version, so an import may be interrupted and repeated. Every write is conditional on the version that was
-examined.
+that version, so an import may be interrupted and repeated. Every write and deletion is conditional on the
+version that was examined. Deletions come last, and need the proof of `import_marks.py`.
 """
 
 from __future__ import annotations
@@ -18,13 +19,17 @@ import hashlib
 import json
 import re
 import tempfile
-from collections.abc import Callable, Iterable, Mapping, Set
+import time
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Set
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import islice
-from typing import IO, Any, Literal, NamedTuple, Protocol
+from typing import IO, Any, BinaryIO, Literal, NamedTuple, Protocol, cast
 
+from blockstore.client.value_source import BytesSource, FileSource
 from blockstore.codec.checksum import crc32c
+from blockstore.codec.messages import ABSENT
+from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import (
     BlockStoreError,
     Corrupt,
@@ -34,8 +39,10 @@ from blockstore.errors import (
     PreconditionFailed,
 )
 from blockstore.ids import MiB
-from blockstore.models.bucket import ObjectInfo, crc_of_etag, key_of
-from blockstore.models.s3_metadata import IMPORT, s3_etag, with_etag
+from blockstore.models.bucket import ObjectInfo, crc_of_etag, encode_meta, is_missing_object, key_of
+from blockstore.models.object_time import with_time
+from blockstore.models.s3_metadata import IMPORT, s3_etag, with_etag, with_tags
+from blockstore.objects.import_marks import ImportOrigin, Leftover, classify_leftover, with_source_mark
 from blockstore.s3_client.connection import S3Connection
 from blockstore.s3_client.errors import is_authentication_error
 from blockstore.s3_client.listing import S3ListEntry
@@ -48,6 +55,7 @@ MTIME = "mtime"
 COUNTED_MAX = 10_000
 """The number at which an import stops counting the versions that it omits."""
 
+_LATER_SECONDS = 0.001
 _MULTIPART_ETAG = re.compile("[0-9a-f]{32}-[0-9]{1,5}")
 
 _Action = Literal["equal", "copy", "replace", "keep"]
@@ -59,9 +67,19 @@ class ImportTarget(Protocol):
 
     def list(self, prefix: str = "") -> Iterable[Any]: ...
 
-    def put(
-        self, name: str, data: Any, *, metadata: dict[str, str], if_absent: bool, if_etag: str | None
-    ) -> object: ...
+    def exists(self, name: str) -> bool: ...
+
+    def delete(self, name: str, *, if_etag: str | None) -> None: ...
+
+    def _run(self, work: Callable[[Any], Coroutine[Any, Any, None]], /) -> None: ...
+
+
+class Download(NamedTuple):
+    """A verified object, without its bytes."""
+
+    metadata: dict[str, str]
+    crc: int
+    problem: str  # Why its tags are missing, or "".
 
 
 class ImportResult(NamedTuple):
@@ -112,15 +130,21 @@ def import_objects(
     settings: Mapping[str, str] | None = None,
     *,
     keep_newer: bool = False,
+    delete: bool = False,
     before_replacing: Callable[[list[str]], None] | None = None,
     on_stored: Callable[[str], None] | None = None,
+    on_deleted: Callable[[str], None] = lambda name: None,
+    on_leftover: Callable[[str, Leftover], None] = lambda name, state: None,
 ) -> ImportResult:
     """Import all objects below `s3://BUCKET/PREFIX`, replacing the source prefix with `prefix`.
 
     `on_wait` receives messages about long waits. `settings` override the AWS_ environment variables.
-    `keep_newer` skips objects that are newer in the target. If objects that no import wrote are to be
-    replaced, `before_replacing` receives their names before the first write. `on_stored` receives the name of
-    each object that was written.
+    `keep_newer` skips objects that are newer in the target. `delete` removes the unchanged objects that an
+    earlier import of this source created, if the source no longer has them.
+
+    If objects are to be deleted, or replaced although no import wrote them, `before_replacing` receives their
+    names before the first write. `on_stored` and `on_deleted` receive the name of each changed object, and
+    `on_leftover` that of each imported object that remains although the source lacks it.
     """
     source = open_source(url, on_wait, settings)
     existing = {info.name: info for info in bucket.list(prefix)}
@@ -138,7 +162,8 @@ def import_objects(
             return
         try:
             key_of(name)
-            _copy_object(source, entry, bucket, name, existing.get(name))
+            if problem := _copy_object(source, entry, bucket, name, existing.get(name)):
+                skipped[relative_name] = f"It was copied without its tags. {problem}"
         except PreconditionFailed:
             skipped[relative_name] = "The target was changed during the import, and was not replaced."
             return
@@ -150,6 +175,19 @@ def import_objects(
         on_progress(1, entry.size)
         if on_stored is not None:
             on_stored(name)
+
+    def remove(name: str) -> Leftover | None:
+        """Delete a leftover, or return why it remains."""
+        try:
+            bucket.delete(name, if_etag=existing[name].etag)
+        except PreconditionFailed:
+            return Leftover.CHANGED if bucket.exists(name) else None
+        except NotFound as error:
+            if not is_missing_object(error):
+                raise
+        else:
+            on_deleted(name)
+        return None
 
     with ThreadPoolExecutor(CONCURRENCY, "import") as pool:
         try:
@@ -163,17 +201,44 @@ def import_objects(
                     name = prefix + entry.key.removeprefix(source.prefix)
                     action = _choose_action(source, entry, existing.get(name), versions)
                     plan.append((name, entry, "replace" if action == "keep" and not keep_newer else action))
-            replaced = [name for name, _, action in plan if action == "replace"]
+            if delete and not plan:
+                raise InvalidRequest(
+                    f"{url} has no objects, so deleting would remove everything that was imported from it."
+                ).with_remedy("Check the source and AWS_ENDPOINT_URL, or delete with `blockstore rm -r`.")
+            leftovers = _find_leftovers(source, entries, existing, prefix)
+            doomed = [name for name, state in leftovers.items() if delete and state is Leftover.UNCHANGED]
+            replaced = [name for name, _, action in plan if action == "replace"] + doomed
             if replaced and before_replacing is not None:
                 before_replacing(replaced)
             running = [pool.submit(copy, *step) for step in plan]
             for job in running:
                 job.result()
+            outcomes = {**leftovers, **dict(zip(doomed, pool.map(remove, doomed), strict=True))}
         except BaseException:
             source.stop_retrying()
             pool.shutdown(wait=False, cancel_futures=True)
             raise
+    for name, state in outcomes.items():
+        if state is not None:
+            on_leftover(name, state)
     return ImportResult(counts[0], counts[1], counts[2], skipped)
+
+
+def _find_leftovers(
+    source: BucketReader, entries: Iterable[S3ListEntry], existing: Mapping[str, ObjectInfo], prefix: str
+) -> dict[str, Leftover]:
+    """Return the objects that the listing lacks, although they may have come from this source."""
+    listed, leftovers = {entry.key for entry in entries}, dict[str, Leftover]()
+    for name, info in existing.items():
+        key = source.prefix + name.removeprefix(prefix)
+        if key not in listed and (state := classify_leftover(info, origin_of(source, key, name))):
+            leftovers[name] = state
+    return leftovers
+
+
+def origin_of(source: BucketReader, key: str, name: str) -> ImportOrigin:
+    """Return the origin of the object `name` if it is a copy of the source's `key`."""
+    return ImportOrigin(source.connection.address(), source.connection.bucket, key, name)
 
 
 def is_folder_marker(entry: S3ListEntry) -> bool:
@@ -216,17 +281,35 @@ def _version_of(source: BucketReader, entry: S3ListEntry) -> str:
 
 def _copy_object(
     source: BucketReader, entry: S3ListEntry, bucket: ImportTarget, name: str, target: ObjectInfo | None
-) -> None:
-    """Download one S3 object, verify it, and store it with its metadata and ETag if `target` is current."""
+) -> str:
+    """Download and verify an object, and store it if `target` is current. Return `Download.problem`."""
     with tempfile.SpooledTemporaryFile(PIECE_BYTES) as file:  # Buffer the object until it is verified.
-        metadata, _ = download(source, entry, file)
-        content = file.read() if entry.size <= PIECE_BYTES else file
-        expected = None if target is None else target.etag
-        bucket.put(name, content, metadata=metadata, if_absent=target is None, if_etag=expected)
+        metadata, crc, problem = download(source, entry, file)
+        now = time.time()
+        # The owner would move a time that is not later than the target's, and so invalidate the mark.
+        modified = entry.modified if target is None else max(now, target.modified + _LATER_SECONDS)
+        metadata = with_source_mark(metadata, origin_of(source, entry.key, name), entry.size, crc, modified)
+        if target is None:
+            meta = with_time(encode_meta(metadata, now), crc, modified)
+        else:
+            meta = encode_meta(metadata, modified)
+        content = file.read() if entry.size <= PIECE_BYTES else None
+        expected = ABSENT if target is None else target.sequence
+
+        async def put(volume: Any) -> None:
+            value = (
+                FileSource(cast("BinaryIO", file), volume._offload)
+                if content is None
+                else BytesSource(memoryview(content))
+            )
+            await volume._session.put(key_of(name), meta, value, expected, OPERATION_SECONDS)
+
+        bucket._run(put)
+    return problem
 
 
-def download(source: BucketReader, entry: S3ListEntry, file: IO[bytes]) -> tuple[dict[str, str], int]:
-    """Fill and rewind `file`, and return the metadata and the CRC-32C of the verified object."""
+def download(source: BucketReader, entry: S3ListEntry, file: IO[bytes]) -> Download:
+    """Fill and rewind `file` with the verified object."""
     fetched = md5, crc, headers = _fetch(source, entry, file)
     is_trusted = (
         source.is_protected or headers.etag == md5 or _matches_parts(source, entry, headers.etag, file)
@@ -235,12 +318,21 @@ def download(source: BucketReader, entry: S3ListEntry, file: IO[bytes]) -> tuple
         raise Corrupt(f"{entry.key} of {source}", "two reads returned different content")
     metadata = {MTIME: f"{entry.modified:.9f}", **headers.user_metadata}
     metadata |= {f":{header}": value for header, value in headers.standard.items()}
-    # The ETag of the response names the version that was read, which may be newer than the listing.
-    metadata[IMPORT] = import_mark(source, entry._replace(etag=headers.etag), crc)
+    problem = ""
+    try:
+        if headers.has_tags:
+            metadata = with_tags(metadata, source.fetch_tags(entry.key, entry.version))
+    except (PermissionDenied, InvalidRequest) as error:
+        if is_authentication_error(error):
+            raise
+        problem = str(error)
+    # The ETag of the response names the version that was read, which may be newer than the listing. A copy
+    # without its tags matches no version, so the next import tries again.
+    metadata[IMPORT] = import_mark(source, entry._replace(etag="?" if problem else headers.etag), crc)
     # Clients verify downloads against an ETag that looks like an MD5, so that one must be the real MD5.
     etag = headers.etag if _MULTIPART_ETAG.fullmatch(headers.etag) else md5
     file.seek(0)
-    return with_etag(metadata, etag, crc), crc
+    return Download(with_etag(metadata, etag, crc), crc, problem)
 
 
 def _matches_parts(source: BucketReader, entry: S3ListEntry, etag: str, file: IO[bytes]) -> bool:

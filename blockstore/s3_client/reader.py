@@ -19,6 +19,7 @@ _STANDARD_HEADERS = (
     "content-encoding",
     "content-language",
     "content-type",
+    "expires",
 )
 _USER_PREFIX = "x-amz-meta-"
 
@@ -30,6 +31,7 @@ class ObjectHeaders(NamedTuple):
     etag: str
     standard: dict[str, str]  # by header name, in lower case
     user_metadata: dict[str, str]  # without the prefix `x-amz-meta-`
+    has_tags: bool
 
 
 class S3ObjectRange(NamedTuple):
@@ -77,6 +79,18 @@ class BucketReader:
             return try_read_range(self._s3, client, key, start, length or None, version)
 
         return self._s3.request(key, read)
+
+    def fetch_tags(self, key: str, version: str = "") -> dict[str, str]:
+        """Return the tags of an object or version."""
+        parameters = {"Key": check_key(key)} | ({"VersionId": version} if version else {})
+
+        def fetch(client: S3Client) -> dict[str, str]:
+            tags = client.call("get_object_tagging", **parameters)["Document"].find("TagSet")
+            if tags is None:
+                raise MalformedResponse("it sent another document instead of tags")
+            return {tag.findtext("Key", ""): tag.findtext("Value", "") for tag in tags}
+
+        return self._s3.request(f"the tags of {key}", fetch)
 
     def fetch_part_bytes(self, key: str, version: str = "") -> int:
         """Return the size of the first part of a multipart object, or 0 if the server does not say."""
@@ -127,6 +141,7 @@ def _extract_headers(response: Mapping[str, Any], size: int) -> ObjectHeaders:
         headers.get("etag", "").strip('"'),
         {name: headers[name] for name in _STANDARD_HEADERS if name in headers},
         {name.removeprefix(_USER_PREFIX): headers[name] for name in headers if name.startswith(_USER_PREFIX)},
+        bool(response.get("TagCount")),
     )
 
 

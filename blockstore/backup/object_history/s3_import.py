@@ -33,12 +33,14 @@ from blockstore.codec.versions import (
     is_head,
     marker_slot,
     null_slot,
+    object_key,
     version_key,
 )
 from blockstore.codec.wire.role_messages import NOTHING_PUBLISHED
 from blockstore.errors import Corrupt, InvalidRequest, NotFound
-from blockstore.models.bucket import decode_meta, encode_meta, key_of
+from blockstore.models.bucket import decode_meta, encode_meta, key_of, name_of
 from blockstore.models.s3_metadata import IMPORT, IMPORT_ID
+from blockstore.objects.import_marks import with_source_mark
 from blockstore.objects.s3_import import (
     CONCURRENCY,
     PIECE_BYTES,
@@ -46,6 +48,7 @@ from blockstore.objects.s3_import import (
     import_mark,
     is_folder_marker,
     no_folder,
+    origin_of,
 )
 from blockstore.s3_client.listing import S3ListEntry
 from blockstore.s3_client.reader import BucketReader
@@ -170,8 +173,13 @@ class HistoryImport:
             try:
                 stamp = self._fetch_locks(entry, stamp) if self.setting.is_locked else stamp
                 if written is None:
-                    metadata, crc = download(self._source, entry, file)
-                    meta = encode_meta(metadata | {IMPORT_ID: entry.version}, entry.modified)
+                    metadata, crc, problem = download(self._source, entry, file)
+                    if problem:
+                        return problem
+                    origin = origin_of(self._source, entry.key, name_of(object_key(key)))
+                    metadata[IMPORT_ID] = entry.version
+                    metadata = with_source_mark(metadata, origin, entry.size, crc, entry.modified)
+                    meta = encode_meta(metadata, entry.modified)
                 else:
                     meta, crc = decode_companion_meta(written.meta).meta, written.crc
             except (InvalidRequest, Corrupt, NotFound) as error:

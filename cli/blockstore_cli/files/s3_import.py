@@ -8,8 +8,9 @@ import click
 
 from blockstore.api.internal import bridge_of
 from blockstore.errors import Corrupt, InvalidRequest
-from blockstore.formatting import escape_name
+from blockstore.formatting import escape_name, format_count
 from blockstore.gateway.objects.permissions import SNAPSHOT_FOLDER
+from blockstore.objects.import_marks import Leftover
 from blockstore.objects.s3_import import COUNTED_MAX, fetch_omitted_history, import_objects, open_source
 from blockstore.sync.bucket_prefix import as_folder
 from blockstore_cli.address import ObjectAddress, parse_writable_address
@@ -25,6 +26,12 @@ from blockstore_cli.settings import StoreCommand, example, settings
 @click.argument("target", metavar="BUCKET:[PREFIX]")
 @click.option("--keep-newer", is_flag=True, help="Skip and report objects that are newer in the target.")
 @click.option(
+    "--delete", is_flag=True, help="Delete unchanged imported objects that the source no longer has."
+)
+@click.option(
+    "--keep-deleted", is_flag=True, help="Succeed even if imported objects remain that the source lacks."
+)
+@click.option(
     "--versions", is_flag=True, help="Import all versions with their times and locks into a new bucket."
 )
 @without_locks_option
@@ -36,6 +43,8 @@ def import_from_s3(
     source: str,
     target: str,
     keep_newer: bool,
+    delete: bool,
+    keep_deleted: bool,
     versions: bool,
     without_locks: bool,
     allow_incomplete: bool,
@@ -43,18 +52,20 @@ def import_from_s3(
 ) -> None:
     """Import objects from an S3 bucket.
 
-    Objects keep their content headers, user metadata and ETag. Objects that have not changed since an earlier
-    import are skipped, so you can rerun an interrupted import. Empty objects that only mark a folder are
-    skipped too. The endpoint and access key come from the AWS_* environment variables, or from a profile of
-    the `aws` command (AWS_PROFILE).
+    Objects keep their content headers, user metadata, tags and ETag, and their time unless they replace
+    another object. Objects that have not changed since an earlier import are skipped, so you can rerun an
+    interrupted import. Empty objects that only mark a folder are skipped too. The endpoint and access key
+    come from the AWS_* environment variables, or from a profile of the `aws` command (AWS_PROFILE).
 
-    Before the import replaces an object that no import wrote, it takes a snapshot. Tags are not imported.
+    If the source no longer has objects that an earlier import created, the command names them and fails.
+    --delete removes those that have not been changed since, and --keep-deleted accepts any that remain.
+    Before the import deletes objects, or replaces one that no import wrote, it takes a snapshot.
 
     --versions needs the role admin. The versions get new IDs, and the bucket is unavailable until the import
     has finished.
     """
-    if versions and keep_newer:
-        raise click.UsageError("--versions cannot be combined with --keep-newer.")
+    if versions and (keep_newer or delete or keep_deleted):
+        raise click.UsageError("--versions cannot be combined with --keep-newer, --delete or --keep-deleted.")
     if not versions and (without_locks or allow_incomplete):
         raise click.UsageError("--without-locks and --allow-incomplete need --versions.")
     if not source.startswith("s3://"):
@@ -69,13 +80,21 @@ def import_from_s3(
     progress = ProgressLine("copied", 0, 0)
     snapshot: str | None = None
     replaced: set[str] = set()
+    deleted: list[str] = []
+    leftovers: dict[str, Leftover] = {}
 
     def take_snapshot(names: list[str]) -> None:
         nonlocal snapshot
         snapshot = f"before-import-{datetime.now(UTC):%Y%m%d-%H%M%S-%f}"
         bucket.snapshot(snapshot)
         replaced.update(names)
-        print_notice(f"Snapshot {address.bucket}@{snapshot} keeps the objects that this import replaces.")
+        print_notice(
+            f"Snapshot {address.bucket}@{snapshot} keeps the objects that this import replaces or deletes."
+        )
+
+    def report_deleted(name: str) -> None:
+        deleted.append(name)
+        print_notice(f"deleted: {escape_name(name)}")
 
     def report(name: str) -> None:
         if name in replaced:
@@ -95,12 +114,17 @@ def import_from_s3(
             progress.advance,
             print_notice,
             keep_newer=keep_newer,
+            delete=delete,
             before_replacing=take_snapshot,
             on_stored=report,
+            on_deleted=report_deleted,
+            on_leftover=leftovers.__setitem__,
         )
     progress.end()
     for name, reason in sorted(result.left_out.items()):
         print_notice(f"skipped: {escape_name(name)}: {escape_name(reason)}")
+    for name, state in leftovers.items():
+        print_notice(f"left over: {escape_name(name)}: {state.value}")
     n_versions, has_lock = fetch_omitted_history(open_source(source, print_notice))
     print_result(
         {
@@ -108,15 +132,29 @@ def import_from_s3(
             "bytes": result.n_bytes,
             "equal": result.equal,
             "left_out": len(result.left_out),
+            "deleted": len(deleted),
+            "leftovers": len(leftovers),
             "snapshot": snapshot,
             "omitted_versions": n_versions,
             "omitted_locks": has_lock,
         },
-        f"Copied {result.copied:,} objects; {result.equal:,} unchanged; {len(result.left_out):,} skipped."
+        f"Copied {result.copied:,} objects; {result.equal:,} unchanged; {len(result.left_out):,} skipped"
+        + (f"; {len(deleted):,} deleted." if delete else ".")
+        + ("" if keep_deleted else _describe_leftovers(leftovers))
         + _describe_omitted(n_versions, has_lock),
     )
-    if result.left_out:
+    if result.left_out or (leftovers and not keep_deleted):
         click.get_current_context().exit(Corrupt.exit_code)
+
+
+def _describe_leftovers(leftovers: dict[str, Leftover]) -> str:
+    if not leftovers:
+        return ""
+    remedy = "Pass --delete" if Leftover.UNCHANGED in leftovers.values() else "Use `blockstore rm`"
+    return (
+        f"\nThe target has {format_count(len(leftovers), 'imported object')} that the source lacks. {remedy} "
+        "to remove such objects, or accept them with --keep-deleted."
+    )
 
 
 def _describe_omitted(n_versions: int | None, has_lock: bool | None) -> str:

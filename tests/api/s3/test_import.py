@@ -7,13 +7,15 @@ import hashlib
 import json
 import subprocess
 import sys
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
 import blockstore
-from blockstore.errors import NotFound
+from blockstore.errors import InvalidRequest, NotFound, PermissionDenied
 from blockstore.objects import s3_import
+from blockstore.objects.import_marks import Leftover
 from blockstore.s3_client.reader import BucketReader
 from tests.support.equal_checksums import with_own_crc
 
@@ -225,3 +227,128 @@ def test_command_reports_conflicts_and_keeps_a_way_back(source, s3_settings, tmp
         bucket = target.bucket("target")
         assert bucket.get(".snapshots/x") == b"old"
         assert bucket.at(json.loads(replaced.stdout)["snapshot"]).get(".snapshots/x") == b"new"
+
+
+def test_tags_and_expires_are_kept(s3, source, bucket, run_import):
+    expires = datetime(2031, 1, 2, tzinfo=UTC)
+    s3.put_object(Bucket=source.name, Key="x", Body=b"1", Expires=expires, Tagging="team=a%20b&empty=")
+    source.put("y", b"2", metadata={":expires": "0"})
+    assert run_import() == (2, 2, 0, {})
+    tags = s3.get_object_tagging(Bucket=bucket.name, Key="x")["TagSet"]
+    assert {tag["Key"]: tag["Value"] for tag in tags} == {"team": "a b", "empty": ""}
+    assert s3.head_object(Bucket=bucket.name, Key="x")["Expires"] == expires
+    assert bucket.stat("y").metadata[":expires"] == "0"
+
+
+def test_unreadable_tags_are_reported_and_tried_again(s3, source, bucket, run_import, monkeypatch):
+    def deny(*_):
+        raise PermissionDenied("Access is denied.")
+
+    s3.put_object(Bucket=source.name, Key="x", Body=b"1", Tagging="a=b")
+    with monkeypatch.context() as patch:
+        patch.setattr(BucketReader, "fetch_tags", deny)
+        assert (list(run_import().left_out), bucket.get("x")) == (["x"], b"1")
+    assert run_import() == (1, 1, 0, {})
+    assert s3.get_object_tagging(Bucket=bucket.name, Key="x")["TagSet"] == [{"Key": "a", "Value": "b"}]
+
+
+@pytest.mark.parametrize("is_versioned", [False, True])
+def test_commits_of_a_delta_table_keep_their_times(s3, source, bucket, run_import, monkeypatch, is_versioned):
+    """Delta Lake finds the version for a time from the `LastModified` of these files."""
+    times = {f"_delta_log/{number:020}.json": 1e9 + 60 * number for number in range(4)}
+    for name in times:
+        source.put(name, b"{}")
+    if is_versioned:
+        bucket.set_versioning()
+    list_objects = BucketReader.list
+    monkeypatch.setattr(
+        BucketReader, "list", lambda self: [e._replace(modified=times[e.key]) for e in list_objects(self)]
+    )
+    run_import()
+    listed = s3.list_objects_v2(Bucket=bucket.name)["Contents"]
+    assert {each["Key"]: each["LastModified"].timestamp() for each in listed} == times
+    replaced = source.put(min(times), b"other")
+    assert run_import().copied == 1
+    assert bucket.stat(min(times)).modified > replaced.modified
+
+
+def converge(run_import, path=""):
+    deleted, leftovers = [], {}
+    run_import(path, delete=True, on_deleted=deleted.append, on_leftover=leftovers.__setitem__)
+    return sorted(deleted), leftovers
+
+
+def test_delete_spares_what_it_cannot_prove(s3, source, bucket, run_import):
+    names = ["gone", "updated", "rewritten", "tagged", "old-mark", "moved"]
+    for name in (*names, "stays", "other/folder"):
+        source.put(name, with_own_crc(b"old"))
+    run_import("other")
+    run_import()
+    source.put("updated", b"2")
+    run_import()
+    bucket.put("rewritten", with_own_crc(b"new"), metadata=bucket.stat("rewritten").metadata)
+    s3.put_object_tagging(Bucket=bucket.name, Key="tagged", Tagging={"TagSet": [{"Key": "a", "Value": ""}]})
+    bucket.put("old-mark", b"1", metadata={":import": bucket.stat("old-mark").metadata[":import"]})
+    bucket.rename("moved", "renamed")
+    bucket.copy("gone", "copied")
+    bucket.put("own", b"1")
+    source.delete_many(names)
+    before = {info.name for info in bucket.list()}
+    named = {"rewritten": Leftover.CHANGED, "tagged": Leftover.CHANGED, "old-mark": Leftover.OLD_MARK}
+    assert converge(run_import) == (["gone", "updated"], named)
+    assert {info.name for info in bucket.list()} == before - {"gone", "updated"}
+
+
+def test_delete_spares_objects_from_another_endpoint(source, bucket, run_import, s3_settings):
+    source.put_many({"x": b"1", "y": b"2"})
+    run_import()
+    source.delete("x")
+    s3_settings["AWS_ENDPOINT_URL"] = s3_settings["AWS_ENDPOINT_URL"].replace("127.0.0.1", "localhost")
+    assert converge(run_import) == ([], {"x": Leftover.OTHER_ENDPOINT})
+    assert bucket.exists("x")
+
+
+def test_delete_refuses_an_empty_source(source, bucket, run_import):
+    source.put_many({"x": b"1", "folder/": b""})
+    run_import()
+    source.delete("x")
+    with pytest.raises(InvalidRequest):
+        run_import(delete=True)
+    assert bucket.exists("x")
+
+
+def test_write_during_the_deletion_survives(source, bucket, run_import):
+    source.put_many({"x": b"1", "y": b"2"})
+    run_import()
+    source.delete("x")
+    leftovers = {}
+    run_import(
+        delete=True, before_replacing=lambda _: bucket.put("x", b"racing"), on_leftover=leftovers.__setitem__
+    )
+    assert (leftovers, bucket.get("x")) == ({"x": Leftover.CHANGED}, b"racing")
+
+
+def test_repeated_command_converges_on_a_rewritten_folder(source, s3_settings, tmp_path, monkeypatch):
+    for variable, value in s3_settings.items():
+        monkeypatch.setenv(variable, value)
+    with blockstore.open(tmp_path / "target") as target:
+        target.create_bucket("target")
+
+    def run(*options):
+        arguments = ["import", f"s3://{source.name}", "target:in/", "--store", tmp_path / "target", "--json"]
+        command = [Path(sys.executable).with_name("blockstore"), *arguments, *options]
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
+        return result.returncode, json.loads(result.stdout), result.stderr
+
+    source.put("table/part-a.parquet", b"rows")
+    assert run()[0] == 0
+    source.rename("table/part-a.parquet", "table/part-b.parquet")
+    code, report, notices = run()
+    assert (code, report["leftovers"], "in/table/part-a.parquet" in notices) == (74, 1, True)
+    assert run("--keep-deleted")[0] == 0
+    code, report, _ = run("--delete")
+    assert (code, report["deleted"], report["leftovers"]) == (0, 1, 0)
+    with blockstore.open(tmp_path / "target") as target:
+        bucket = target.bucket("target")
+        assert [info.name for info in bucket.list()] == ["in/table/part-b.parquet"]
+        assert bucket.at(report["snapshot"]).get("in/table/part-a.parquet") == b"rows"
