@@ -28,7 +28,7 @@ CONTENT = b"1" * 4096 + bytes(1 << 17) + b"2" * 4096 + bytes(1 << 17)
 OLD = b"o" * (1 << 19)
 LINES = [
     "block read vm",
-    "backup restore REPOSITORY vm:",
+    "backup restore --yes REPOSITORY vm:",
     "get b:x",
     "cp b:x",
     "fs cp --replace t:/x",

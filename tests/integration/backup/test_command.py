@@ -233,9 +233,9 @@ def test_restore_replaces_a_changed_file_with_equal_size_and_mtime(
     for name in ("changed", "linked"):
         times = before[name].st_atime_ns, before[name].st_mtime_ns
         os.utime(out / name, ns=times, follow_symlinks=False)
-    command("backup", "restore", repository, "exact:changed", out)
+    command("backup", "restore", repository, "exact:changed", out, "--yes")
     assert (out / "changed").read_bytes() == content["changed"]
-    command("backup", "restore", repository, "exact:", out)
+    command("backup", "restore", repository, "exact:", out, "--yes")
     assert files_below(out) == content
     assert not (out / "linked").is_symlink()
     assert (out / "same").stat().st_ino == before["same"].st_ino, "unchanged files are not rewritten"

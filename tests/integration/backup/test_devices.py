@@ -36,7 +36,7 @@ def test_device_restores_to_a_file_and_to_the_store(
         versions.append(command("backup", "run", repository, "vm", "--json").json()["version"])
         content.append(device.read(0, SIZE))
     for version, earlier in zip(versions, content, strict=True):
-        command("backup", "restore", repository, "vm:", tmp_path / "image", "--at", version)
+        command("backup", "restore", repository, "vm:", tmp_path / "image", "--at", version, "--yes")
         assert (tmp_path / "image").read_bytes() == earlier
     assert (tmp_path / "image").stat().st_blocks * 512 < 12 * MiB, "unwritten ranges are holes"
     command("backup", "restore", repository, "vm:", "again:", "--at", versions[0])
@@ -49,7 +49,7 @@ def test_device_restores_to_a_file_and_to_the_store(
     carried = tmp_path / "carried"
     command("backup", "export", repository, "--to", carried)
     assert command("backup", "import", repository, "--from", carried, "--json").json()["files"] == 0
-    command("backup", "restore", carried, "vm:", tmp_path / "image")
+    command("backup", "restore", carried, "vm:", tmp_path / "image", "--yes")
     assert (tmp_path / "image").read_bytes() == content[2]
 
 

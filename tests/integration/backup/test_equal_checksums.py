@@ -153,5 +153,5 @@ def test_restore_replaces_a_local_file_with_equal_checksum_and_time(
     mtime_ns = path.stat().st_mtime_ns
     path.write_bytes(checksummed(2, size))
     os.utime(path, ns=(mtime_ns, mtime_ns))
-    command("backup", "restore", repository, "data:", path.parent)
+    command("backup", "restore", repository, "data:", path.parent, "--yes")
     assert path.read_bytes() == checksummed(1, size)
