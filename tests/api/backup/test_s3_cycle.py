@@ -77,10 +77,9 @@ def test_files_of_the_finder_that_were_uploaded_with_a_repository(command, store
     monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", "correct horse")
     store.create_bucket("browsed").put("key", b"value")
     command("backup", "init", REPOSITORY)
-    assert "contains no backups" in command.run("backup", "verify", REPOSITORY).err
+    command("backup", "verify", REPOSITORY, code=66)
     command("backup", "run", REPOSITORY)
     for folder, name in [os.path.split(entry.name) for entry in target.list()]:
         target.put(f"{folder}/.DS_Store", b"view")
         target.put(f"{folder}/._{name}", b"attributes")
-    verified = command.run("backup", "verify", "--read-data", REPOSITORY)
-    assert (verified.code, "contains no backups" in verified.err) == (0, False)
+    command("backup", "verify", "--read-data", REPOSITORY)
