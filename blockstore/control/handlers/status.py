@@ -21,6 +21,7 @@ from blockstore.control.health.assessment import (
     assess_health,
     why_not_stop,
 )
+from blockstore.control.health.backup_outcomes import list_backup_outcomes
 from blockstore.control.health.durability import assess_durability
 from blockstore.control.health.machine_stop import machine_statuses
 from blockstore.control.health.no_leader import VoterProbe, advise_on_addresses
@@ -29,7 +30,7 @@ from blockstore.control.health.write_outage import WriteRequirements
 from blockstore.control.state.group_table import parity_of
 from blockstore.control.state.limits import list_limits
 from blockstore.control.state.views import volume_views
-from blockstore.control.transactions import backup_outcomes, backups, mirror_records
+from blockstore.control.transactions import backups, mirror_records
 from blockstore.ids import VolumeId
 from blockstore.runtime.interfaces import IncomingCall, host_port
 
@@ -81,7 +82,7 @@ def build_status(context: CallContext, probe: VoterProbe | None = None) -> Statu
         mirrors=mirror_records.list_mirrors(views, VolumeId(0), observed.wall).mirrors,
         rebalancing=health.rebalancing, machines=tuple(machines), machine_margins=health.machine_margins,
         limits=list_limits(views, space_reports(observed)),
-        backup_outcomes=backup_outcomes.list_backup_outcomes(views, observed.wall),
+        backup_outcomes=list_backup_outcomes(views, observed.wall),
     )  # fmt: skip
 
 

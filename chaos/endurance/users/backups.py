@@ -20,12 +20,12 @@ class BackupUser(EnduranceUser):
         self._run("init")
 
     def step(self) -> float:
-        self._run("run", *PROTECTED_VOLUMES)
+        self._back_up()
         self._run("prune", "--keep", "last=2", "--now", "--yes")
         return self.settings.profile.day_seconds
 
     def verify(self) -> None:
-        self._run("run", *PROTECTED_VOLUMES)
+        self._back_up()
         self._run("verify", "--read-data")
         directory = self.settings.directory
         self._run("restore", "checkpoints:/", directory / "checkpoints")
@@ -46,6 +46,15 @@ class BackupUser(EnduranceUser):
                     len(names) == 3,
                     f"The schedule keeps two snapshots and the backup one, but {volume} has {names}.",
                 )
+
+    def _back_up(self) -> None:
+        """Run a backup, and repeat it once if a fault has prevented a consistent snapshot."""
+        try:
+            self._run("run", *PROTECTED_VOLUMES)
+        except OSError as error:
+            if "different points in time" not in str(error):
+                raise
+            self._run("run", *PROTECTED_VOLUMES)
 
     def _run(self, command: str, *arguments: object) -> None:
         repository = self.settings.directory / "repository"

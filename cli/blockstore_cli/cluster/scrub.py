@@ -8,7 +8,6 @@ from typing import Any
 import click
 
 import blockstore
-from blockstore.codec.messages import Fact
 from blockstore.ids import DiskId
 from blockstore_cli.output import ProgressLine, print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
@@ -37,7 +36,7 @@ def scrub(wait: bool) -> None:
             print_notice(f"Skipping the disks of node {node}, which is offline.")
         started = {disk.disk: disk for disk in store.scrub(begin=True)}
         disks = _wait(store, started) if wait else store.scrub()
-        losses, is_repairing = _wait_for_repair(store, disks) if wait else (_select_losses(status), False)
+        losses, is_repairing = _wait_for_repair(store, disks) if wait else (_describe_losses(status), False)
     found = {disk.disk: _count_found(started.get(disk.disk, disk), disk) for disk in disks}
     n_damaged = sum(found.values())
     report: dict[str, Any] = {
@@ -69,22 +68,22 @@ def scrub(wait: bool) -> None:
         )
     else:
         print_result(report, f"Scrubbed {counted} and found no damage.")
-    for check in losses:
-        print_notice(f"{check.code}: {check.what}")
+    for loss in losses:
+        print_notice(loss)
     if wait and losses:
         click.get_current_context().exit(blockstore.Corrupt.exit_code)
     if offline or is_repairing:
         click.get_current_context().exit(blockstore.Unavailable.exit_code)
 
 
-def _select_losses(status: blockstore.Status) -> list[Fact]:
-    return [check for check in status.facts if check.code in LOSS_CODES]
+def _describe_losses(status: blockstore.Status) -> list[str]:
+    return [f"{check.code}: {check.what}" for check in status.facts if check.code in LOSS_CODES]
 
 
-def _wait_for_repair(store: blockstore.Store, disks: list[blockstore.DiskScrub]) -> tuple[list[Fact], bool]:
+def _wait_for_repair(store: blockstore.Store, disks: list[blockstore.DiskScrub]) -> tuple[list[str], bool]:
     """Return the losses, and True if it is still unknown whether the damage on `disks` can be repaired."""
     for _ in range(REPAIR_POLLS):
-        losses = _select_losses(store.status())
+        losses = _describe_losses(store.status())
         if losses or not any(disk.n_damaged for disk in disks):
             return losses, False
         time.sleep(POLL_SECONDS)

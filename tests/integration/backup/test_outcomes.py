@@ -12,7 +12,7 @@ import pytest
 import blockstore
 from blockstore.backup import job, run_report, store_backup
 from blockstore.backup.object_lock import LockResult
-from blockstore.control.transactions import backup_outcomes
+from blockstore.control.health import backup_outcomes
 from blockstore.errors import PermissionDenied, Unavailable
 from tests.integration.backup.test_rebuild_coverage import command, site
 from tests.support.backup.fixtures import SECRET, damage

@@ -7,12 +7,13 @@ import pytest
 from blockstore.codec.feature_level import LEVEL_WITH_BACKUP_OUTCOMES
 from blockstore.codec.files.control_record import BackupRunRecord
 from blockstore.codec.messages import NoteBackupLocks, NoteBackupRun, SetBackupSchedule, Status
+from blockstore.control.health.backup_outcomes import LEASE_SECONDS, list_backup_outcomes
 from blockstore.control.health.checks.schedules import check_backups
 from blockstore.control.metrics import backup_metrics, health_metrics
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import backup_run_key
 from blockstore.control.transactions import backup_outcomes, backups
-from blockstore.control.transactions.backup_outcomes import LEASE_SECONDS, UNSCHEDULED_MAX
+from blockstore.control.transactions.backup_outcomes import UNSCHEDULED_MAX
 from blockstore.errors import InvalidRequest
 from tests.unit.control.test_health_checks import five_node_cluster
 
@@ -37,7 +38,7 @@ class Runs:
             self.cluster.apply(change)
 
     def outcomes(self, now=NOON):
-        return backup_outcomes.list_backup_outcomes(self.views, now)
+        return list_backup_outcomes(self.views, now)
 
     def states(self, now=NOON):
         return [each.state + "+running" * each.is_running for each in self.outcomes(now)]

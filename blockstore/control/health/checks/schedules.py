@@ -8,10 +8,10 @@ from datetime import datetime
 
 from blockstore.codec.files.control_record import DELETED
 from blockstore.codec.messages import BackupOutcome
+from blockstore.control.health.backup_outcomes import list_backup_outcomes
 from blockstore.control.health.findings import Concern, Finding, HealthCode, Severity
 from blockstore.control.health.report_limits import limit_findings
 from blockstore.control.state.views import Views
-from blockstore.control.transactions.backup_outcomes import list_backup_outcomes
 from blockstore.errors import InvalidRequest, kind_words
 from blockstore.ids import VolumeId
 from blockstore.schedules.clock_skew import is_in_future
