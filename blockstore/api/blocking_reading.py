@@ -30,11 +30,14 @@ from blockstore.models.bucket import CommonPrefix, ObjectInfo, info_of, missing_
 from blockstore.models.object_history import VersionId
 from blockstore.objects import reading as async_reading
 from blockstore.objects.file_mode import FileMode, ReadText, check_read_only, parse_mode
-from blockstore.objects.object_file import ObjectReader, read_text
 from blockstore.objects.reading import NO_DEFAULT, NameOrRange, PageCursor
+from blockstore.runtime.machine.lazy_module import lazy_module
 
 if TYPE_CHECKING:
     from blockstore.codec.files.run_file import StoredVersion
+    from blockstore.objects import object_file
+else:
+    object_file = lazy_module("blockstore.objects.object_file")
 
 T = TypeVar("T")
 
@@ -144,7 +147,7 @@ class BlockingReadMethods(HidesNames):
     @overload
     def open(
         self, name: str, mode: Literal["rb", "br"] = "rb", *, timeout: TimeLimit = OPERATION_SECONDS
-    ) -> ObjectReader: ...
+    ) -> object_file.ObjectReader: ...
     @overload
     def open(
         self,
@@ -173,12 +176,12 @@ class BlockingReadMethods(HidesNames):
 
     def _open_to_read(
         self, name: str, mode: FileMode, timeout: TimeLimit, version: VersionId | None = None
-    ) -> ObjectReader | io.TextIOWrapper:
+    ) -> object_file.ObjectReader | io.TextIOWrapper:
         """Open an object for reading as a binary or text file, depending on `mode`."""
-        file = ObjectReader(
+        file = object_file.ObjectReader(
             self._run_in_session, self._read(lambda objects: objects._open_version(name, timeout, version))
         )
-        return read_text(file, mode) if mode.is_text else file
+        return object_file.read_text(file, mode) if mode.is_text else file
 
     @overload
     def read_many(

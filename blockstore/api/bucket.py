@@ -61,7 +61,6 @@ from blockstore.models.object_history import (
     VersionInfo,
 )
 from blockstore.objects import write_buffer
-from blockstore.objects.async_file import AwaitedFile
 from blockstore.objects.async_source import AsyncData, AsyncPieces, is_async_data
 from blockstore.objects.batch import (
     BatchChanges,
@@ -80,7 +79,6 @@ from blockstore.objects.file_mode import (
     parse_mode,
 )
 from blockstore.objects.file_uploads import FileUploads
-from blockstore.objects.object_file import open_writer
 from blockstore.objects.object_reader import ObjectReader
 from blockstore.objects.reading import ReadMethods
 from blockstore.objects.restoring import ObjectRestorePlan, OnChanges, plan_restore, restore, restore_missing
@@ -93,9 +91,11 @@ from blockstore.runtime.machine.lazy_module import lazy_module
 from blockstore.sync.callbacks import Copied, OnProgress, OnSkipped, ignore_copy_progress, raise_on_skipped
 
 if TYPE_CHECKING:
-    from blockstore.objects import copying
+    from blockstore.objects import async_file, copying, object_file
 else:
     copying = lazy_module("blockstore.objects.copying")
+    object_file = lazy_module("blockstore.objects.object_file")
+    async_file = lazy_module("blockstore.objects.async_file")
 
 
 @public("blockstore.aio")
@@ -299,7 +299,7 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
         newline: str | None = None,
         version: VersionId | None = None,
         timeout: TimeLimit = OPERATION_SECONDS,
-    ) -> AwaitedFile: ...
+    ) -> async_file.AwaitedFile: ...
     @explain_missing_await("async with await bucket.open(...) as file:")
     async def open(
         self,
@@ -311,7 +311,7 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
         newline: str | None = None,
         version: VersionId | None = None,
         timeout: TimeLimit = OPERATION_SECONDS,
-    ) -> ObjectReader | AwaitedFile:
+    ) -> ObjectReader | async_file.AwaitedFile:
         """Open an object as a file.
 
         Closing the file stores the object atomically, as `put` does. If the file's `with` block raises an
@@ -344,7 +344,9 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
             return run_in_loop(self._put_draft, draft, timeout)
 
         uploads = self._file_uploads(timeout)
-        return AwaitedFile(open_writer(draft, close, lambda work: run_in_loop(work, uploads)), draft)
+        return async_file.AwaitedFile(
+            object_file.open_writer(draft, close, lambda work: run_in_loop(work, uploads)), draft
+        )
 
     def _file_uploads(self, timeout: TimeLimit) -> FileUploads:
         """Return the uploads of this bucket's open files."""

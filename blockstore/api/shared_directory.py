@@ -14,6 +14,7 @@ import socket
 import sys
 from contextlib import suppress
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from blockstore.client.location import ClusterLocation, EmbeddedLocation
 from blockstore.codec.frame import FrameWire
@@ -30,12 +31,17 @@ from blockstore.runtime.disk.directory_lock import (
 from blockstore.runtime.file_creation import create_directory
 from blockstore.runtime.interfaces import Address
 from blockstore.runtime.machine.fork_safety import cancel_close_on_fork, close_socket_on_fork, no_forks
+from blockstore.runtime.machine.lazy_module import lazy_module
 from blockstore.runtime.machine.monotonic import monotonic
-from blockstore.runtime.machine.stopped_processes import StopDetector
 from blockstore.runtime.net.deferred_codec import DeferredCodec
 from blockstore.runtime.net.peer_identity import HelloExchange
 from blockstore.runtime.net.sockets import connect_trusted_unix
 from blockstore.version import RELEASE
+
+if TYPE_CHECKING:
+    from blockstore.runtime.machine import stopped_processes
+else:
+    stopped_processes = lazy_module("blockstore.runtime.machine.stopped_processes")
 
 POLL_SECONDS_MIN, POLL_SECONDS_MAX = 0.005, 0.05
 """The bounds of the polling interval while there is no server.
@@ -96,7 +102,7 @@ class SharedDirectory:
         self._search_started = monotonic()  # When the search for a server began.
         self._was_missing = False  # Whether the last attempt began before the store existed.
         self._listener: int | None = None  # The process that accepted the last attempt's connection.
-        self._stops = StopDetector()
+        self._stops: stopped_processes.StopDetector | None = None
 
     @property
     def as_cluster(self) -> ClusterLocation:
@@ -222,6 +228,7 @@ class SharedDirectory:
         is not stopped. If it has exited since, so is its successor. An unknown process has the ID 0.
         """
         if self._listener is not None:
+            self._stops = self._stops or stopped_processes.StopDetector()
             return None if self._stops.is_stopped(self._listener) else self._listener
         if self._was_missing or is_holder_starting(self._node.control):
             return read_last_writer(self._node.control)

@@ -11,6 +11,7 @@ import math
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -37,9 +38,14 @@ from blockstore.codec.frame import FrameWire
 from blockstore.errors import BlockStoreError, StoreLocked, Unavailable
 from blockstore.runtime.interfaces import Address, Network, RpcChannel
 from blockstore.runtime.loop.real_clock import RealClock
+from blockstore.runtime.machine.lazy_module import lazy_module
 from blockstore.runtime.machine.monotonic import monotonic
-from blockstore.runtime.net.rpc_client import RealNetwork
 from blockstore.runtime.trio_caller import TrioCaller
+
+if TYPE_CHECKING:
+    from blockstore.runtime.net import rpc_client
+else:
+    rpc_client = lazy_module("blockstore.runtime.net.rpc_client")
 
 log = logging.getLogger("blockstore.api")
 
@@ -141,7 +147,7 @@ async def _as_client(
     standby = _Standby(directory, connection)
     try:
         identity = load_identity(location)
-        async with RealNetwork(
+        async with rpc_client.RealNetwork(
             clock, FrameWire(), hello=identity.hello, neighbour=location.neighbour
         ) as network:
             switchable = _SwitchableNetwork(network)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
@@ -32,7 +32,6 @@ from blockstore.client.reads.batch_read import (
     unpack_lookup,
 )
 from blockstore.client.reads.combined_gets import CombiningSession
-from blockstore.client.reads.lost_data import LossCheck
 from blockstore.client.reads.segment_reader import SegmentReader
 from blockstore.client.segment_writer import ExtentCollector, check_known_size, check_size_limit
 from blockstore.client.stream_sessions import StreamSessions
@@ -74,7 +73,13 @@ from blockstore.models.bucket import is_missing_object
 from blockstore.models.span_advice import CachedAdvice
 from blockstore.runtime.deadlines import Deadline, deadline_after, timeout_until
 from blockstore.runtime.interfaces import Buffer
+from blockstore.runtime.machine.lazy_module import lazy_module
 from blockstore.runtime.result_buffer import BytesAssembler
+
+if TYPE_CHECKING:
+    from blockstore.client.reads import lost_data
+else:
+    lost_data = lazy_module("blockstore.client.reads.lost_data")
 
 TRANSFER_PIECE_BYTES = 16 * MiB
 """Large values are transferred in pieces of this size, each with its own timeout.
@@ -422,7 +427,7 @@ class VolumeSession(CombiningSession):
         entry = lookup.entry
         backoff = self.cluster.new_backoff()
         attempts = self.cluster.new_attempts()
-        loss_check: LossCheck | None = None
+        loss_check: lost_data.LossCheck | None = None
         while True:
             read: ValueRange = lookup.entry.extents, lookup.placements, start, end
             try:
@@ -433,7 +438,7 @@ class VolumeSession(CombiningSession):
                 if not may_retry(error):
                     raise
                 attempts.add("storage nodes", error)
-                loss_check = loss_check or LossCheck(self, entry.key, deadline)
+                loss_check = loss_check or lost_data.LossCheck(self, entry.key, deadline)
                 await loss_check.on_failure(error, read[1])
             else:
                 return lookup, data

@@ -32,11 +32,16 @@ from blockstore.models.bucket import (
     prefix_key,
 )
 from blockstore.models.object_history import VersionId
-from blockstore.objects.async_file import AwaitedFile, text_file
 from blockstore.objects.file_mode import FileMode, ReadText, check_read_only, parse_mode
 from blockstore.objects.object_reader import ObjectReader, OpenVersion
 from blockstore.public import public
 from blockstore.runtime.loop.await_hints import NeedsNoAwait, explain_missing_await
+from blockstore.runtime.machine.lazy_module import lazy_module
+
+if TYPE_CHECKING:
+    from blockstore.objects import async_file
+else:
+    async_file = lazy_module("blockstore.objects.async_file")
 
 POSITION_MAX = 2**62
 """An offset beyond the end of every object that still fits in a message."""
@@ -152,7 +157,7 @@ class ReadMethods(HidesNames):
         errors: str | None = None,
         newline: str | None = None,
         timeout: TimeLimit = OPERATION_SECONDS,
-    ) -> AwaitedFile: ...
+    ) -> async_file.AwaitedFile: ...
     @explain_missing_await("async with await snapshot.open(...) as file:")
     async def open(
         self,
@@ -163,7 +168,7 @@ class ReadMethods(HidesNames):
         errors: str | None = None,
         newline: str | None = None,
         timeout: TimeLimit = OPERATION_SECONDS,
-    ) -> ObjectReader | AwaitedFile:
+    ) -> ObjectReader | async_file.AwaitedFile:
         """Open an object as a read-only file.
 
         Args:
@@ -183,11 +188,11 @@ class ReadMethods(HidesNames):
 
     async def _open_to_read(
         self, name: str, mode: FileMode, timeout: TimeLimit, version_id: VersionId | None = None
-    ) -> ObjectReader | AwaitedFile:
+    ) -> ObjectReader | async_file.AwaitedFile:
         """Open an object for reading as an async binary or text file, depending on `mode`."""
         version = await self._open_version(name, timeout, version_id)
         return (
-            text_file(self._versions, version, mode)
+            async_file.text_file(self._versions, version, mode)
             if mode.is_text
             else ObjectReader(self._versions, version)
         )

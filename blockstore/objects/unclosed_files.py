@@ -303,7 +303,7 @@ def close_unclosed_files(store: object, propagating: BaseException | None = None
     error = sys.exception()
     is_interrupted = settle_files(store, error)
     losses = _losses.pop(_key_of(store), None)
-    if propagating is not None:
+    if propagating is not None and is_failure(propagating):
         if losses is not None:
             propagating.add_note(str(losses))
     elif losses is not None:
