@@ -114,7 +114,9 @@ class SnapshotBackup:
                 location = None if mark is UNKNOWN_MARK else self._find_stored(stored, snapshot)
                 location = location or self._write(snapshot, previous)
             if location is not None:
-                known[identity] = SavedSnapshot(snapshot.name, *identity, snapshot.held, *location)
+                known[identity] = SavedSnapshot(
+                    snapshot.name, snapshot.sequence, snapshot.created, snapshot.held, *location
+                )
                 self.saved.append(known[identity])
 
     def read_newest(self) -> list[VersionFile]:
