@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import random
+from datetime import UTC, datetime
 
 import blockstore
 from blockstore.backup.object_history import s3_import
 from blockstore.client import volume_roles
 from blockstore.errors import InvalidRequest, Unavailable
+from blockstore.models.s3_metadata import find_tags
 from blockstore.s3_client import listing
 from tests.integration.backup.test_object_history import failing
 from tests.support.backup.own_store import select_store, store
@@ -101,3 +103,21 @@ def test_import_that_was_interrupted_after_locking_finishes(command, store, vaul
     assert command(*line, "--json", code=74).json()["left_out"] == 1
     assert read_values(store.bucket("copy")) == [("a", b"1"), ("a", b"null")]
     assert store.bucket("copy").get("a", version="null") == b"null"
+
+
+@on_every_server
+def test_both_imports_keep_tags_and_times_and_can_be_continued_with_delete(command, store, vault):
+    vault.put("tagged", Tagging="team=birds", Expires=datetime(2031, 1, 2, tzinfo=UTC))
+    vault.put("stays")
+    listed = {each["Key"]: each["LastModified"].timestamp() for each in vault.list_objects_v2()["Contents"]}
+    store.create_bucket("plain")
+    command("import", vault.url, "plain:")
+    command("import", vault.url, *WITH_HISTORY)
+    vault.delete_object(Key="tagged")
+    for name in ("plain", "copy"):
+        info = store.bucket(name).stat("tagged")
+        assert find_tags(info.metadata) == {"team": "birds"}
+        assert info.metadata[":expires"] == "Thu, 02 Jan 2031 00:00:00 GMT"
+        assert int(info.modified) == int(listed["tagged"])
+        command("import", vault.url, f"{name}:", "--delete")
+        assert list(read_objects(store.bucket(name))) == ["stays"]
