@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from blockstore.codec.messages import Status
+from blockstore.control.health.backup_outcomes import list_backup_outcomes
 from blockstore.control.replica import Replica
+from blockstore.control.state.views import Views
 from blockstore.metrics import Metric, counter, gauge
 
 
@@ -34,9 +36,9 @@ def health_metrics(health: Status) -> Iterator[Metric]:
         )
 
 
-def backup_metrics(health: Status) -> Iterator[Metric]:
+def backup_metrics(views: Views, now: float) -> Iterator[Metric]:
     """Yield the outcome of the last backup run to each repository."""
-    for outcome in health.backup_outcomes:
+    for outcome in list_backup_outcomes(views, now):
         labels = {"repository": outcome.repository, "volumes": outcome.volumes}
         meaning = "Always 1, with the outcome of the last backup run as its state."
         yield gauge("backup_outcome", meaning, 1, **labels, state=outcome.state)

@@ -448,7 +448,7 @@ class ControlPlane:
     def metrics(self, health: Status) -> Iterator[Metric]:
         """Yield the gauges for cluster health, node liveness, the lease and Raft."""
         yield from health_metrics(health)
-        yield from backup_metrics(health)
+        yield from backup_metrics(self.views, self._clock.wall())
         yield from archive_metrics(self.views, self._clock.wall())
         yield from expiry_metrics(self.views, self.estimate_cluster_time())
         yield from mirror_metrics(self.views, self._clock.wall())

@@ -138,8 +138,8 @@ def test_metrics_have_one_series_for_each_outcome(runs):
     runs.note(2, "failed")
     runs.note(3, "failed", repository="s3://y")
     facts = tuple(each.to_fact() for each in runs.findings())
-    status = Status("c", 1, 1, 1, (), (), facts, "", 0, backup_outcomes=runs.outcomes())
-    metrics = [*health_metrics(status), *backup_metrics(status)]
+    status = Status("c", 1, 1, 1, (), (), facts, "", 0)
+    metrics = [*health_metrics(status), *backup_metrics(runs.views, NOON)]
     series = {(name, *sorted(dict(labels).values())): value for name, _, _, value, labels in metrics}
     assert (len(facts), len(series)) == (2, len(metrics))
     assert series["backup_outcome", "", "failed", "s3://x"] == 1
