@@ -245,6 +245,11 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
             name, size, etag_of(sequence, crc), modified, dict(metadata) if metadata else {}, sequence
         )
 
+    async def _put_record(self, key: bytes, meta: bytes, data: bytes | BinaryIO, expected: int) -> None:
+        """Store an object with an encoded metadata record."""
+        source = BytesSource(memoryview(data)) if isinstance(data, bytes) else FileSource(data, self._offload)
+        await self._session.put(key, meta, source, expected, OPERATION_SECONDS)
+
     async def put_many(self, pairs: NamedData, *, timeout: TimeLimit = OPERATION_SECONDS) -> int:
         """Store many objects in order, replacing existing ones.
 

@@ -20,16 +20,14 @@ import json
 import re
 import tempfile
 import time
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Set
+from collections.abc import Callable, Iterable, Mapping, Set
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import islice
 from typing import IO, Any, BinaryIO, Literal, NamedTuple, Protocol, cast
 
-from blockstore.client.value_source import BytesSource, FileSource
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.messages import ABSENT
-from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import (
     BlockStoreError,
     Corrupt,
@@ -71,7 +69,7 @@ class ImportTarget(Protocol):
 
     def delete(self, name: str, *, if_etag: str | None) -> None: ...
 
-    def _run(self, work: Callable[[Any], Coroutine[Any, Any, None]], /) -> None: ...
+    def _put_record(self, key: bytes, meta: bytes, data: bytes | BinaryIO, expected: int) -> None: ...
 
 
 class Download(NamedTuple):
@@ -293,18 +291,9 @@ def _copy_object(
             meta = with_time(encode_meta(metadata, now), crc, modified)
         else:
             meta = encode_meta(metadata, modified)
-        content = file.read() if entry.size <= PIECE_BYTES else None
+        content = file.read() if entry.size <= PIECE_BYTES else cast("BinaryIO", file)
         expected = ABSENT if target is None else target.sequence
-
-        async def put(volume: Any) -> None:
-            value = (
-                FileSource(cast("BinaryIO", file), volume._offload)
-                if content is None
-                else BytesSource(memoryview(content))
-            )
-            await volume._session.put(key_of(name), meta, value, expected, OPERATION_SECONDS)
-
-        bucket._run(put)
+        bucket._put_record(key_of(name), meta, content, expected)
     return problem
 
 

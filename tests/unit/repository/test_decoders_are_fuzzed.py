@@ -28,6 +28,7 @@ _FUZZED_ELSEWHERE = {
     "sync/download.py:scandir": "says that there is such a method",
     "timestamps.py:parse_one_time": "passes the text to parse_times",
     "s3_client/listing.py:parse_entry": "reads the fields of an XML element that is already parsed",
+    "s3_client/client.py:_parse_time": "passes the text to botocore",
     "files/find.py:_parse_newer": "passes the text to parse_times",
     "volumes/snapshot_commands.py:_parse_snapshots": "passes the arguments to parse_source",
     "volumes/snapshot_commands.py:_parse_one_snapshot": "passes the arguments to parse_source",
