@@ -40,7 +40,7 @@ LEVELS: Final = {
         "Expiring snapshots before a recursive `rm`, also of file trees; the space of snapshots and clones; "
         "scopes of certificates; limits for teams; records of fetched secrets."
     ),
-    9: "Restoring snapshots from a backup.",
+    9: "Restoring snapshots from a backup; later times for replaced objects; outcomes of backup runs.",
 }
 
 LEVEL: Final = max(LEVELS)

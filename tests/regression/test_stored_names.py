@@ -51,7 +51,14 @@ ENCODED_BY_NAME: dict[str, type] = {
 }
 
 APPENDED_FIELDS = {
-    "backup version": ["restrictions", "companion", "companion_of", "versioning_setting"],
+    "backup version": [
+        "restrictions",
+        "companion",
+        "companion_of",
+        "versioning_setting",
+        "snapshots",
+        "is_snapshot",
+    ],
     "backup version set": ["archives", "credentials_listed", "limits"],
     "node.json disk": ["removing"],
     "durability assumptions": ["machine_failures_a_year"],
