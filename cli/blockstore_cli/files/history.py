@@ -231,8 +231,8 @@ def restore(
         with settings().open() as store:
             bucket = store.bucket(address.bucket)
             from_versions = from_versions or (
-                bucket.versioning().state == "enabled"
-                and not isinstance(parse_snapshot_or_time(bucket, at), str)
+                not isinstance(parse_snapshot_or_time(bucket, at), str)
+                and bucket.versioning().state == "enabled"
             )
             (restore_from_versions if from_versions else _restore_from_snapshot)(
                 bucket, address, at, to, recursive=recursive, missing=missing, dry_run=dry_run, yes=yes
