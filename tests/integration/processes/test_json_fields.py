@@ -25,7 +25,7 @@ RESTORED = {"snapshot", "added", "changed", "removed", "safety"}
 SNAPSHOT = {"name", "sequence", "created", "held", "size_bytes"}
 BACKED_UP = {
     "bucket", "version", "objects", "bytes", "changed", "reread", "read_bytes", "stored_bytes", "seconds",
-    "omitted_versions", "omitted_locks", "noncurrent_versions",
+    "omitted_versions", "omitted_locks", "snapshots", "noncurrent_versions",
     "unread",
 }  # fmt: skip
 
