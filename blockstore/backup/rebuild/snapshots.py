@@ -7,9 +7,9 @@ snapshots with their history instead (`object_history/restore.py`).
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
 from functools import partial
-from itertools import islice
 
 from blockstore.backup.archive.verify import pair_items
 from blockstore.backup.compare import find_differing
@@ -51,7 +51,7 @@ def restore_holds(volume: BackupVolume, version: VersionRecord) -> list[str]:
 
 def check_listings(repository: Repository, version: VersionRecord) -> None:
     """Read the version's listings, so that their damage shows before anything is written."""
-    next(islice(repository.items(version), version.n_keys + 1, None), None)
+    deque(repository.items(version), maxlen=0)
 
 
 async def _request(op: SnapshotHold | SnapshotImport, session: VolumeSession) -> SnapshotRecord:
