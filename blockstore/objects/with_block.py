@@ -73,12 +73,11 @@ def _find_current_exception() -> BaseException | None:
     return fatal if fatal is not None and threading.get_ident() == threading.main_thread().ident else None
 
 
-def raise_interruption(error: BaseException, name: str) -> NoReturn:
+def raise_interruption(
+    error: BaseException, name: str, remedy: str = "To store partial output, close it with `partial=True`."
+) -> NoReturn:
     """Tell the caller of `close`, who may be about to swallow `error`, that the file was discarded."""
-    message = (
-        f"Object {name!r} was not written, because its file was closed during an exception. To store "
-        "partial output, close it with `partial=True`."
-    )
+    message = f"Object {name!r} was not written, because its file was closed during an exception. {remedy}"
     if not is_failure(error):  # Raising it again would look like success.
         raise InvalidRequest(message) from error
     error.add_note(message)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import pickle
 import warnings
@@ -191,3 +192,33 @@ def test_a_file_system_in_a_reference_cycle_releases_its_store_without_a_warning
         warnings.simplefilter("always")
         gc.collect()
     assert [warning for warning in caught if str(tmp_path) in str(warning.message)] == []
+
+
+@pytest.mark.parametrize("cache", ["simplecache", "filecache"])
+def test_failed_write_through_a_cache_changes_nothing(fs, folder, tmp_path, cache):
+    cached, path = fsspec.filesystem(cache, fs=fs, cache_storage=str(tmp_path)), f"{folder}/table"
+
+    def write(open_file, text, error=None):
+        with open_file() as file:
+            file.write(text)
+            if error is not None:
+                raise error
+
+    fs.pipe(path, b"good")
+    for open_file, text in (
+        (lambda: cached.open(path, "wb"), b"part"),
+        (lambda: fsspec.core.OpenFile(cached, path, "wt"), "part"),
+        (lambda: contextlib.closing(cached.open(path, "wb")), b"part"),
+    ):
+        with pytest.raises(ZeroDivisionError):
+            write(open_file, text, ZeroDivisionError())
+        with pytest.raises(InvalidRequest):
+            write(open_file, text, SystemExit(0))
+        assert fs.cat(path) == b"good"
+    assert cached.cat(path) == b"good"
+    try:
+        raise KeyError("older")
+    except KeyError:
+        write(lambda: fsspec.core.OpenFile(cached, path, "wt"), "complete")
+        fs.put(__file__, f"{folder}/upload")
+    assert (fs.cat(path), fs.exists(f"{folder}/upload")) == (b"complete", True)

@@ -12,6 +12,7 @@ from fsspec.callbacks import DEFAULT_CALLBACK
 
 from blockstore.arguments.buffers import view_data
 from blockstore.errors import InvalidRequest
+from blockstore.gateway.fsspec.cached_writes import refuse_interrupted_upload
 from blockstore.gateway.fsspec.methods.opening import FileOpenMethods
 from blockstore.gateway.fsspec.options import warn_of_unknown_options
 from blockstore.gateway.fsspec.paths import (
@@ -140,6 +141,7 @@ class FileWriteMethods(FileOpenMethods):
         """
         refuse_version("writing", options)
         warn_of_unknown_options(options)
+        refuse_interrupted_upload()
         local = LocalFiles()
         if is_single(lpath) or is_single(rpath):
             pairs, sources = self._pair(local.paths, lpath, rpath, recursive, maxdepth)
