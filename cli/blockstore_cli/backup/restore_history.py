@@ -82,7 +82,7 @@ class RebuiltHistories:
         self._files, self._with_locks, self._yes = files, with_locks, yes
         self._opened: dict[str, HistoryRestore | None] = {}
         self.omitted: dict[str, bool] = {}
-        """The buckets that lack their history, with True if the repository has lost it."""
+        """The buckets that lack their history, with True if the backup included one."""
 
     def announce(self, backups: Iterable[VersionFile]) -> None:
         """Open the histories, and say which will bind the store. Only a terminal is asked to confirm."""
@@ -113,7 +113,7 @@ class RebuiltHistories:
                 volume = fetch_volume(store, name, selected.version)
                 if volume is None or next(history.fetch_missing(volume), None) is not None:
                     print_notice(f"The history of {name} is not restored. {error}")
-                    self.omitted[name] = False
+                    self.omitted[name] = True
                 if volume is not None and next(volume.head(b"", b""), None) is None:
                     restore_versioning(volume, selected, print_notice)  # The objects then get IDs.
             return False

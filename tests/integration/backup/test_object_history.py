@@ -251,7 +251,7 @@ def test_outage_does_not_finish_a_history_but_damage_does(
 def test_current_objects_are_restored_if_the_history_cannot_be(command, store, bucket, repository, files):
     path = back_up(store, files).path
     with failing(volume_roles, "follow", 0, PermissionDenied("This credential has the role write.")):
-        results = [rebuild(command, repository, "one")]
+        results = [rebuild(command, repository, "one", code=74)]
     files.forget(files.read_version(path).companion)
     command("backup", "verify", repository, code=74)
     results.append(rebuild(command, repository, "two", code=74))
