@@ -44,6 +44,7 @@ SECTIONS = {
     "s3_servers": "s3_servers:measure",
     "nbd": "nbd_rates:measure",
     "backups": "builtin:measure_backups",
+    "backup_snapshots": "backup_snapshots:measure",
 }
 SUBSECTIONS = {"ceph_encrypted", "ceph_link", "ceph_aged", "growth", "scaling", "workday"}
 DIAGNOSTIC_COLUMNS = {
