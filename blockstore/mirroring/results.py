@@ -110,7 +110,7 @@ class MirrorSync:
         diverged: The held snapshot in which this cycle kept the previous state, or None.
         renamed: For each of the peer's snapshots whose name an older local snapshot has, its name at the
             peer and its name here. This includes snapshots that earlier cycles copied.
-        skipped: The named snapshots that this cycle did not copy, because the mirror has too many.
+        skipped: Always empty. A cycle that has no room for a named snapshot fails instead of skipping it.
         differing_settings: As in `MirrorStatus`.
     """
 

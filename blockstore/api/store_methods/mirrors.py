@@ -238,7 +238,6 @@ class MirrorMethods(StoreBase):
             cycle.fetched_bytes if cycle else 0,
             result.diverged or None,
             await mirror_results.fetch_renamed(session, timeout) if cycle else (),
-            cycle.skipped if cycle else (),
             differing_settings=await fetch_differing(session, timeout) if cycle else (),
         )
 

@@ -65,6 +65,7 @@ async def run_cycle(
     Raises:
         PreconditionFailed: The volumes do not have these roles, the source has gone back in time, or other
             copiers kept overtaking this one.
+        InvalidRequest: The mirror has no room for the next named snapshot.
         Corrupt: A value of the source is unreadable. The state that contains it is not published.
         Unavailable: One side did not respond in time.
     """
@@ -98,7 +99,6 @@ class _Cycle:
         """The source's snapshot that equals a state of the mirror, by the sequence of that state."""
         self._delay_seconds = delay_seconds
         self._has_notes = False  # The mirror has feature level 6.
-        self._skipped: dict[str, None] = {}
         self._versioning = PairVersioning(None, None)
 
     async def run(self) -> CycleResult:
@@ -155,7 +155,6 @@ class _Cycle:
             fetcher.local_bytes,
             self._is_full,
             kept=self._kept,
-            skipped=tuple(self._skipped),
         )
 
     async def _find_equal_snapshot(self, records: Sequence[SnapshotRecord], role: RoleState) -> bool:
@@ -209,12 +208,7 @@ class _Cycle:
             continuity.check_replaceable(
                 self._role.published, records, local, self._equal.get(self._role.published)
             )
-            names = snapshots.fit_names(target, records, len(local), last)
-            for record in filter(snapshots.is_named, snapshots.find_names(target, records)):
-                if record not in names:
-                    self._skipped[record.name] = None
-            if not names:
-                continue
+            names = snapshots.fit_names(target, records, len(local))
             base = snapshots.choose_base(records, local, target.sequence)
             await self._transfer(target, base)
             await copy_undo_log(self._source, records, self._mirror, base, target.sequence)

@@ -21,7 +21,6 @@ class CycleResult:
         local_bytes: The bytes of values that a backup supplied instead.
         is_full: Whether complete listings were compared, because no snapshot was common to both sides.
         kept: The held snapshot in which the cycle kept a state that the source may lack, or "".
-        skipped: The named snapshots that were not copied, because the mirror has too many.
     """
 
     published: int
@@ -31,7 +30,6 @@ class CycleResult:
     local_bytes: int = 0
     is_full: bool = False
     kept: str = ""
-    skipped: tuple[str, ...] = ()
 
     @property
     def is_idle(self) -> bool:

@@ -16,12 +16,13 @@ from msgspec.structs import replace
 from blockstore.codec.messages import SnapshotRecord
 from blockstore.codec.snapshot_slots import SNAPSHOTS_MAX, is_kept_snapshot, is_mirroring_snapshot
 from blockstore.codec.wire.role_messages import NOTHING_PUBLISHED
+from blockstore.errors import InvalidRequest
 from blockstore.volume.serving.authorization import is_temporary_snapshot
 
 NAME_CHARACTERS_MAX = 128
 
 COPIES_MAX = SNAPSHOTS_MAX + 8
-"""The count from which a mirror skips named snapshots. An owner below level 6 then has eight slots left."""
+"""The count from which a mirror waits for room before it copies a named snapshot."""
 
 _CYCLE_NAME = re.compile(r"mirror-[0-9a-f]{12}")
 _BACKUP_NAME = re.compile(r"backup-[^-]+-[0-9]{8}T[0-9]{6}Z(-[0-9]+)?")
@@ -137,18 +138,24 @@ def find_reused(snapshots: Sequence[SnapshotRecord]) -> tuple[tuple[str, str], .
     return tuple(reused)
 
 
-def fit_names(
-    target: SnapshotRecord, source: Sequence[SnapshotRecord], n_local: int, last: int
-) -> list[SnapshotRecord]:
-    """Return the names of the target that fit into a mirror with `n_local` snapshots.
+def fit_names(target: SnapshotRecord, source: Sequence[SnapshotRecord], n_local: int) -> list[SnapshotRecord]:
+    """Return the names under which a mirror with `n_local` snapshots publishes the target.
 
-    The state `last` is always copied, if necessary under a name that has a reserved slot.
+    A state that no user has named always fits, if necessary under a name that has a reserved slot.
+
+    Raises:
+        InvalidRequest: The mirror has no room for a named snapshot. It must not pass that snapshot, because
+            it can never publish an earlier state.
     """
-    names = find_names(target, source)[: max(0, COPIES_MAX - n_local)]
+    names = find_names(target, source)
+    if n_local + len(names) <= COPIES_MAX:
+        return names
+    if is_named(target):
+        raise InvalidRequest(
+            f"The mirror has {n_local:,} snapshots, so it has no room for {target.name!r}."
+        ).with_remedy("Delete snapshots that the mirror no longer needs. Copying then resumes.")
     own = [snapshot for snapshot in source if snapshot.sequence == target.sequence and is_own(snapshot)]
-    if names or own or target.sequence != last:
-        return names or own[:1]
-    return [replace(target, name=f"mirror-last-{last:x}")]
+    return own[:1] or [replace(target, name=f"mirror-last-{target.sequence:x}")]
 
 
 def find_obsolete(snapshots: Sequence[SnapshotRecord], published: int) -> list[str]:

@@ -11,7 +11,7 @@ import click
 
 import blockstore
 from blockstore.api.internal import bridge_of, check_in_scope, run_on_store
-from blockstore.errors import BlockStoreError, NotFound, PreconditionFailed
+from blockstore.errors import BlockStoreError, NotFound
 from blockstore.formatting import format_count, format_duration, format_size
 from blockstore_cli.backup.unlock import key_option, unlock_repository
 from blockstore_cli.output import (
@@ -192,10 +192,6 @@ def sync(names: tuple[str, ...], is_all: bool, peer: str | None, reset_settings:
             with _show_progress() as progress:
                 result = store.sync_mirror(name, progress=progress, reset_settings=reset_settings)
             print_result(asdict(result), _describe_sync(result))
-            if result.skipped:
-                raise PreconditionFailed(f"The mirror {name} lacks snapshots of its primary.").with_remedy(
-                    "Delete snapshots that the mirror no longer needs."
-                )
 
         run_for_each(names or fetch_names(store, peer), sync_one)
 
@@ -419,8 +415,6 @@ def _describe_sync(result: blockstore.MirrorSync) -> str:
         text += f"{format_size(result.fetched_bytes)}."
     if result.diverged:
         text += f" The peer may lack the previous state, which is now the held snapshot {result.diverged}."
-    if result.skipped:
-        text += f" Skipped {format_count(len(result.skipped), 'snapshot')}, because the mirror has too many."
     if result.differing_settings:
         text += f"\n{_describe_settings(name, result.differing_settings)}"
     for original, local in result.renamed:

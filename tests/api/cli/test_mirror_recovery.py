@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-import blockstore
 from blockstore.client.session import VolumeSession
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.mirroring.copying.window import Window
@@ -70,10 +69,3 @@ def test_demotion_is_canceled_and_mirror_is_detached(store, command) -> None:
     assert store.role("copy") == "mirror"
     command("mirror", "detach", "copy", "--yes")
     assert (store.role("source"), store.role("copy")) == ("primary", None)
-
-
-@pytest.mark.parametrize(("skipped", "code"), [((), 0), (("monday",), 65)])
-def test_sync_fails_if_it_skipped_snapshots(store, command, monkeypatch, skipped, code) -> None:
-    result = blockstore.MirrorSync("copy", "mirror", "primary", skipped=skipped)
-    monkeypatch.setattr(blockstore.Store, "sync_mirror", lambda *_, **__: result)
-    assert command("mirror", "sync", "copy", "--json", code=code).json()["skipped"] == list(skipped)

@@ -198,8 +198,12 @@ async def test_full_volumes_copy_and_change_roles(sites) -> None:
     await fill(munich, "m")
     await berlin.take(*(f"named{n}" for n in range(17)))
     await berlin.bucket.put("key", b"copied")
-    assert (await munich.sync()).skipped == tuple(f"named{n}" for n in range(8, 17))
+    for _ in range(2):
+        with pytest.raises(InvalidRequest, match="named8"):
+            await munich.sync()
     assert (await munich.store.mirrors())[0].snapshot_count == 3_008
+    await munich.delete(*(f"m{n}" for n in range(9)))
+    assert (await munich.sync()).snapshots[:-1] == tuple(f"named{n}" for n in range(8, 17))
     await fill(berlin, "b")
     await munich.store.promote("data", force=True)
     assert (await berlin.sync()).diverged

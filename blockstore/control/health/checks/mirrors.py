@@ -136,8 +136,8 @@ def _describe(name: str, record: MirrorRecord, condition: str, now: float) -> Fi
             severity="warning",
             what=f"Volume {name!r}, which is mirrored with peer {peer!r}, has {report.n_snapshots:,} of at "
             f"most {SNAPSHOTS_MAX:,} snapshots.",
-            impact="At the limit, a primary refuses new snapshots, and a mirror skips them permanently.",
-            recovery="The current data is still copied, and the volume can still be promoted.",
+            impact="At the limit, a primary refuses new snapshots, and a mirror stops copying.",
+            recovery="A mirror resumes when it has room, and then copies every snapshot.",
             action="Delete snapshots here, or repeat `blockstore mirror add` with "
             "`--delete-snapshots-after`.",
         )
