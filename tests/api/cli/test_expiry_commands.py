@@ -145,3 +145,9 @@ def test_versions_are_previewed_and_deleted_only_after_a_question(
     assert mentions(command.run(*EXPIRE, "--now").err, "1 noncurrent version", "cannot be undone", "--yes")
     assert mentions(command(*EXPIRE, "--now", "--yes").out, "1 noncurrent version", "cannot be undone")
     assert mentions(command(*RULES).out, "newest 1", "1 noncurrent version")
+
+
+def test_pass_that_stops_early_fails(logs, command, monkeypatch):
+    logs.set_rules([blockstore.Expiry(days=1)])
+    monkeypatch.setattr(blockstore.Bucket, "expire", lambda *_, **__: blockstore.Expired(stopped=True))
+    assert command(*EXPIRE, "--now", "--yes", "--json", code=75).json()["stopped"]
