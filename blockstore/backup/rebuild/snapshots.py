@@ -97,7 +97,9 @@ class StateReplay:
             lambda step: self._on_progress(1, step.item.size),
         )
         _, damaged = apply_restore(keeping_times(steps, volume), volume, repository, self._on_progress)
-        delete_keys(volume, [key for key, _ in damaged])  # They would keep the value of an earlier state.
+        if keys := {key for key, _ in damaged}:  # Those that exist have the value of an earlier state.
+            existing = (entry.key for page in volume.head(b"", b"") for entry in page)
+            delete_keys(volume, [key for key in existing if key in keys])
         self._previous = state
         return damaged
 

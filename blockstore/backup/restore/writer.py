@@ -72,7 +72,7 @@ def apply_restore(
 
 
 def delete_keys(volume: WriteTarget, keys: Sequence[bytes]) -> None:
-    """Delete the keys, in batches."""
+    """Delete the keys, in batches. A `BackupVolume` raises `NotFound` for a missing one."""
     for start in range(0, len(keys), DELETES_PER_REQUEST):
         volume.change(
             [KeyWrite(key, None, 0, 0, ANY) for key in keys[start : start + DELETES_PER_REQUEST]], ()

@@ -129,9 +129,39 @@ def test_run_replaces_a_damaged_snapshot(site, folder):
     lost.write_bytes(b"damaged")
     output, rebuilt = site.rebuild("--json", code=74)
     assert (output.lines()[-1]["missing_snapshots"], list(rebuilt)) == (["b@v1"], ["b"])
+    assert find_differences(describe_store(site.store), rebuilt) == ["b@v1"]
     site.backup("verify", code=74)
     site.backup("run")
     assert site.rebuild()[1] == describe_store(site.store)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("lost", ["first", "second"])
+def test_damaged_snapshot_costs_no_other_state(site, kind, lost):
+    if kind == "block":
+        volume = site.store.create_block_device("v", 256 * KiB)
+    else:
+        volume = site.store.create_file_tree("v") if kind == "tree" else site.store.create_bucket("v")
+    if kind == "versioned":
+        volume.set_versioning()
+    site.backup("run")  # What all states share, such as a device's header, gets a pack of its own.
+    for name in ("first", "second", "third", ""):
+        data = random.Random(name).randbytes(256 * KiB if name == lost else 128 * KiB)
+        if kind == "block":
+            volume.write(0, data.ljust(256 * KiB, b"\0"))
+        elif kind == "tree":
+            volume.write("a", data)
+        else:
+            earlier = list(volume.versions("a")) if kind == "versioned" else []
+            volume.put("a", data)
+            for version in earlier:
+                volume.delete_version("a", version.id)
+        if name:
+            volume.snapshot(name)
+    site.backup("run")
+    max(site.files("packs"), key=lambda path: path.stat().st_size).unlink()
+    _, rebuilt = site.rebuild(code=74)
+    assert find_differences(describe_store(site.store), rebuilt) == [f"v@{lost}"]
 
 
 @pytest.mark.parametrize("is_between_prunes", [False, True])
