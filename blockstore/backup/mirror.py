@@ -91,7 +91,9 @@ def _copy(
             if folder in NAMED_BY_CONTENT:
                 digest = hashlib.sha256(content).hexdigest()
                 if digest != name.rpartition("/")[2]:
-                    raise Corrupt(f"{name} in {source}", "its SHA-256 does not match its name")
+                    raise Corrupt(f"{name} in {source}", "its SHA-256 does not match its name").with_remedy(
+                        "Run `blockstore backup verify --read-data` on the source to see what is damaged."
+                    )
             target.create(name, [content])
             n_files += 1
             n_bytes += len(content)
