@@ -55,8 +55,15 @@ def classify_leftover(info: ObjectInfo, origin: ImportOrigin) -> Leftover | None
         return None
     if parts[0] != endpoint:
         return Leftover.OTHER_ENDPOINT
+    return Leftover.CHANGED if was_changed(info) else Leftover.UNCHANGED
+
+
+def was_changed(info: ObjectInfo) -> bool:
+    """Return True if the object has a mark, but is no longer as its import wrote it."""
+    if IMPORT_SOURCE not in info.metadata:
+        return False
     state = _describe_state(info.metadata, info.size, crc_of_etag(info.etag), info.modified)
-    return Leftover.UNCHANGED if parts[2:] == [state] else Leftover.CHANGED
+    return info.metadata[IMPORT_SOURCE].split("/")[2:] != [state]
 
 
 def _identify(origin: ImportOrigin) -> tuple[str, str]:

@@ -40,7 +40,13 @@ from blockstore.ids import MiB
 from blockstore.models.bucket import ObjectInfo, crc_of_etag, encode_meta, is_missing_object, key_of
 from blockstore.models.object_time import with_time
 from blockstore.models.s3_metadata import IMPORT, s3_etag, with_etag, with_tags
-from blockstore.objects.import_marks import ImportOrigin, Leftover, classify_leftover, with_source_mark
+from blockstore.objects.import_marks import (
+    ImportOrigin,
+    Leftover,
+    classify_leftover,
+    was_changed,
+    with_source_mark,
+)
 from blockstore.s3_client.connection import S3Connection
 from blockstore.s3_client.errors import is_authentication_error
 from blockstore.s3_client.listing import S3ListEntry
@@ -258,7 +264,7 @@ def _choose_action(
     if version in versions:  # It was changed, or copied from another name, and its time may not show that.
         return "keep"
     if is_intact:
-        return "copy"
+        return "replace" if was_changed(target) else "copy"
     has_only_source_time = is_same_size and target.metadata == {MTIME: f"{entry.modified:.9f}"}
     if target.modified < entry.modified or has_only_source_time:  # Early releases imported only the time.
         return "replace"

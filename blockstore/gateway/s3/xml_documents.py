@@ -128,6 +128,11 @@ def leaves_of(element: ElementTree.Element, *paths: str) -> dict[str, str]:
     return leaves
 
 
+def to_milliseconds(seconds: float) -> int:
+    """Round a time down to milliseconds, without losing one to its binary representation."""
+    return round(seconds * 1_000_000) // 1_000
+
+
 def precise_iso_date(milliseconds: int) -> str:
     """Format a time in ISO 8601, with its milliseconds."""
     return f"{iso_date(milliseconds // 1_000).removesuffix('000Z')}{milliseconds % 1_000:03}Z"

@@ -255,7 +255,7 @@ def test_unreadable_tags_are_reported_and_tried_again(s3, source, bucket, run_im
 @pytest.mark.parametrize("is_versioned", [False, True])
 def test_commits_of_a_delta_table_keep_their_times(s3, source, bucket, run_import, monkeypatch, is_versioned):
     """Delta Lake finds the version for a time from the `LastModified` of these files."""
-    times = {f"_delta_log/{number:020}.json": 1e9 + 60 * number for number in range(4)}
+    times = {f"_delta_log/{number:020}.json": round(1e9 + 0.227 * number, 3) for number in range(4)}
     for name in times:
         source.put(name, b"{}")
     if is_versioned:
@@ -270,6 +270,17 @@ def test_commits_of_a_delta_table_keep_their_times(s3, source, bucket, run_impor
     replaced = source.put(min(times), b"other")
     assert run_import().copied == 1
     assert bucket.stat(min(times)).modified > replaced.modified
+
+
+def test_local_tags_are_saved_before_an_object_is_updated(s3, source, bucket, run_import):
+    for name in ("plain", "tagged"):
+        source.put(name, b"1")
+    run_import()
+    s3.put_object_tagging(Bucket=bucket.name, Key="tagged", Tagging={"TagSet": [{"Key": "a", "Value": ""}]})
+    for name in ("plain", "tagged"):
+        source.put(name, b"22")
+    replaced = []
+    assert (run_import(before_replacing=replaced.extend).copied, replaced) == (2, ["tagged"])
 
 
 def converge(run_import, path=""):
@@ -291,6 +302,7 @@ def test_delete_spares_what_it_cannot_prove(s3, source, bucket, run_import):
     bucket.put("old-mark", b"1", metadata={":import": bucket.stat("old-mark").metadata[":import"]})
     bucket.rename("moved", "renamed")
     bucket.copy("gone", "copied")
+    s3.copy_object(Bucket=bucket.name, Key="copied-by-s3", CopySource=f"{bucket.name}/gone")
     bucket.put("own", b"1")
     source.delete_many(names)
     before = {info.name for info in bucket.list()}

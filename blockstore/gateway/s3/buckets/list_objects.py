@@ -23,10 +23,19 @@ from blockstore.gateway.s3.checksums import algorithm_elements
 from blockstore.gateway.s3.errors import S3Error
 from blockstore.gateway.s3.request import S3Request, check_name
 from blockstore.gateway.s3.snapshot_folder import FOLDER
-from blockstore.gateway.s3.xml_documents import document, is_xml_text, iso_date, leaf, owner, tag
+from blockstore.gateway.s3.xml_documents import (
+    document,
+    is_xml_text,
+    iso_date,
+    leaf,
+    owner,
+    precise_iso_date,
+    tag,
+    to_milliseconds,
+)
 from blockstore.models.bucket import decode_meta, name_of
 from blockstore.models.s3_checksums import find_checksum
-from blockstore.models.s3_metadata import s3_etag
+from blockstore.models.s3_metadata import IMPORT_SOURCE, s3_etag
 from blockstore.runtime.http.messages import HttpResponse
 
 PAGE_NAMES_MAX: Final = 1_000
@@ -108,15 +117,21 @@ def folder_elements(call: S3Request, page: S3ListingPage) -> list[str]:
     return [tag("CommonPrefixes", leaf("Prefix", name)) for name in names]
 
 
-def describe_content(entry: Entry, stamp: Stamp | None) -> tuple[float, str]:
-    """Return the time that S3 reports for an object, and the XML elements that describe its bytes."""
+def describe_content(entry: Entry, stamp: Stamp | None) -> tuple[str, str]:
+    """Return the date that a listing reports for an object, and the XML elements that describe its bytes.
+
+    An imported object keeps the milliseconds of its source, by which Delta Lake orders its commits.
+    """
     modified, metadata = decode_meta(entry.meta)
     etag = s3_etag(metadata, stamp.id if stamp else entry.sequence, entry.crc, modified)
     checksum = find_checksum(metadata, entry.crc, modified)
     algorithm = "" if checksum is None else algorithm_elements(checksum.algorithm, checksum.type)
     # Digits need no escaping, which would be much of a listing's cost.
     elements = f"<ETag>&quot;{etag}&quot;</ETag>{algorithm}<Size>{entry.size}</Size>{_STORAGE_CLASS}"
-    return find_last_modified(entry, stamp) if stamp else modified, elements
+    modified = find_last_modified(entry, stamp) if stamp else modified
+    if IMPORT_SOURCE in metadata:
+        return precise_iso_date(to_milliseconds(modified)), elements
+    return iso_date(int(modified)), elements
 
 
 def _common_elements(call: S3Request, page: S3ListingPage, per_object: str) -> list[str]:
@@ -126,7 +141,7 @@ def _common_elements(call: S3Request, page: S3ListingPage, per_object: str) -> l
     for key, entry in page.entries:
         if entry is not None:
             modified, content = describe_content(entry, stamp_of(entry) if entry.stamp and is_live else None)
-            date = leaf("LastModified", iso_date(int(modified)))
+            date = leaf("LastModified", modified)
             parts.append(tag("Contents", leaf("Key", encode_name(name_of(key))), date, content, per_object))
     return parts + folder_elements(call, page)
 

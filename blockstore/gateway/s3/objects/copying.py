@@ -51,6 +51,7 @@ from blockstore.models.s3_checksums import FULL_OBJECT, StoredChecksum, with_che
 from blockstore.models.s3_metadata import (
     ETAG,
     IMPORT,
+    IMPORT_SOURCE,
     PART_CHECKSUMS,
     PARTS,
     find_tags,
@@ -120,8 +121,9 @@ async def copy_object(
     source = await open_source(call, buckets)
     if directive == "COPY":
         metadata = without_content_entries(source.metadata)
-        if IMPORT in source.metadata:
-            metadata[IMPORT] = source.metadata[IMPORT]
+        metadata |= {
+            mark: source.metadata[mark] for mark in (IMPORT, IMPORT_SOURCE) if mark in source.metadata
+        }
     else:
         metadata = metadata_from(call.headers)
     if replaces_tags:

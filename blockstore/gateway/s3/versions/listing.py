@@ -28,6 +28,7 @@ from blockstore.codec.versions import (
     object_key,
 )
 from blockstore.gateway.objects.buckets import OpenBucket
+from blockstore.gateway.objects.reading import find_last_modified
 from blockstore.gateway.s3.buckets.list_objects import (
     S3ListingPage,
     choose_name_encoder,
@@ -40,7 +41,7 @@ from blockstore.gateway.s3.buckets.list_objects import (
 from blockstore.gateway.s3.errors import S3Error
 from blockstore.gateway.s3.request import S3Request, version_id_of
 from blockstore.gateway.s3.snapshot_folder import FOLDER
-from blockstore.gateway.s3.xml_documents import document, leaf, owner, precise_iso_date, tag
+from blockstore.gateway.s3.xml_documents import document, leaf, owner, precise_iso_date, tag, to_milliseconds
 from blockstore.models.bucket import name_of
 from blockstore.runtime.http.messages import HttpResponse
 
@@ -111,13 +112,14 @@ async def _fetch_first_id(page: S3ListingPage, bucket: OpenBucket, after_id: int
 
 def _version_element(name: str, entry: Entry, stamp: Stamp | None) -> str:
     if stamp is not None and stamp.is_marker:
-        element, modified, content = "DeleteMarker", stamp.created, ""
+        element, date, content = "DeleteMarker", "", ""
     else:
-        element, (modified, content) = "Version", describe_content(entry, stamp)
+        element, (date, content) = "Version", describe_content(entry, stamp)
     # SDKs return versions and markers in two lists, which clients merge by their times. A restored or
     # imported version may have kept a time from before a marker, so this listing shows its creation.
-    modified = stamp.created if stamp and stamp.created else modified
-    date = precise_iso_date(int(modified * 1_000) if stamp else int(modified) * 1_000)
+    if stamp is not None:
+        modified = stamp.created or (0.0 if stamp.is_marker else find_last_modified(entry, stamp))
+        date = precise_iso_date(to_milliseconds(modified))
     version = leaf("VersionId", format_version_id(stamp) if stamp else "null")
     latest = leaf("IsLatest", is_head(entry.key))
     return tag(element, leaf("Key", name), version, latest, leaf("LastModified", date), content, _OWNER)
