@@ -41,13 +41,13 @@ _CODE_OR_MARKUP = re.compile(r"`[^`]*`|(?<![\w-])--[a-z][a-z0-9-]*|[*<\[\\]")
 
 
 def walk(command: click.Command, path: str) -> Iterator[tuple[str, click.Command]]:
-    """Yield a command and all its visible subcommands, each with its full name."""
+    """Yield a command and all its subcommands, each with its full name."""
     yield path, command
     if isinstance(command, click.Group):
         context = click.Context(command)
         for name in command.list_commands(context):
             child = command.get_command(context, name)
-            if child is not None and not child.hidden:
+            if child is not None:
                 yield from walk(child, f"{path} {name}")
 
 
@@ -60,7 +60,8 @@ def render_page() -> str:
             top_level = root.get_command(click.Context(root), name)
             assert top_level is not None
             for path, command in walk(top_level, name):
-                blocks += _render_command(path, command, first_uses)
+                if " snapshot " not in path:  # Each kind of volume repeats the subcommands of `snapshot`.
+                    blocks += _render_command(path, command, first_uses)
     return "\n\n".join(filter(None, blocks)) + "\n"
 
 

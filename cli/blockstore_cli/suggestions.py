@@ -36,17 +36,11 @@ SUGGESTIONS_MAX = 3
 
 def suggest(group: click.Group, context: click.Context, word: str) -> list[str]:
     """Return the full commands that `word` in `group` may stand for, most likely first."""
-    names = _list_visible(group, context)
+    names = group.list_commands(context)
     synonyms = [name for name in names if word.lower() in SYNONYMS.get(name, ())]
     subcommands = [] if context.parent else _find_subcommands(group, context, word.lower())
     candidates = synonyms + subcommands or get_close_matches(word.lower(), names, 1, 0.7)
     return [f"{context.command_path} {name}" for name in candidates[:SUGGESTIONS_MAX]]
-
-
-def _list_visible(group: click.Group, context: click.Context) -> list[str]:
-    """Return the names of the subcommands that the help shows."""
-    commands = {name: group.get_command(context, name) for name in group.list_commands(context)}
-    return [name for name, command in commands.items() if command and not command.hidden]
 
 
 def _find_subcommands(group: click.Group, context: click.Context, word: str) -> list[str]:
@@ -54,7 +48,7 @@ def _find_subcommands(group: click.Group, context: click.Context, word: str) -> 
     matches: list[str] = []
     for name in group.list_commands(context):
         command = group.get_command(context, name)
-        if isinstance(command, click.Group) and word in _list_visible(command, context):
+        if isinstance(command, click.Group) and word in command.list_commands(context):
             matches.append(f"{name} {word}")
     return matches
 

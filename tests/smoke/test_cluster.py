@@ -48,7 +48,7 @@ def test_commands_copy_snapshot_and_restore(command: CommandRunner, tmp_path: Pa
     write_files(str(tmp_path / "in"), files)
     command("bucket", "create", "manual")
     command("cp", "-r", tmp_path / "in", "manual:docs")
-    command("snapshot", "create", "manual", "before")
+    command("snapshot", "create", "manual@before")
     command("rm", "manual:docs/1/100")
     assert command("restore", "manual:docs/1/100", "--at", "before", "--yes", "--json").json()["added"] == 1
     command("cp", "-r", "manual:docs", tmp_path / "out")

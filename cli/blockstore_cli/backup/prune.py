@@ -27,7 +27,6 @@ from blockstore_cli.backup.unlock import (
     unlock_repository,
 )
 from blockstore_cli.output import ProgressLine, confirm, print_notice, print_result
-from blockstore_cli.renamed_option import RenamedOption
 from blockstore_cli.settings import LocalCommand, example
 from blockstore_cli.timestamps import format_timestamp
 
@@ -51,8 +50,6 @@ from blockstore_cli.timestamps import format_timestamp
 @click.option(
     "--time-zone",
     "zone",
-    cls=RenamedOption,
-    old_name="--zone",
     default="",
     help="Time zone for the rules, such as Europe/Berlin. Defaults to the local time zone.",
 )

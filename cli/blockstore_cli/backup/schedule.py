@@ -19,7 +19,6 @@ from blockstore.schedules.slots import parse_schedule, parse_time
 from blockstore_cli.backup.restore import repository_argument
 from blockstore_cli.backup.unlock import key_option, unlock_repository
 from blockstore_cli.output import confirm, print_notice, print_result
-from blockstore_cli.renamed_option import RenamedOption
 from blockstore_cli.settings import StoreCommand, example, settings
 from blockstore_cli.volumes.schedule import choose_default_zone, describe_frequency
 
@@ -45,8 +44,6 @@ CLUSTER_KEY_PREFIX = "cluster-"
 @click.option(
     "--time-zone",
     "zone",
-    cls=RenamedOption,
-    old_name="--zone",
     default="",
     help="Time zone, such as Europe/Berlin. Defaults to the local time zone.",
 )

@@ -47,7 +47,6 @@ from blockstore_cli.cluster.upgrade_check import upgrade_check
 from blockstore_cli.files.output_streams import is_standard_output
 from blockstore_cli.output import confirm, format_error, format_table, print_line, print_notice, print_result
 from blockstore_cli.quantities import DURATION
-from blockstore_cli.renamed_option import RenamedOption
 from blockstore_cli.settings import CommandGroup, LocalCommand, example, settings
 from blockstore_cli.timestamps import format_timestamp
 
@@ -357,8 +356,6 @@ def readdress(directory: Path, addresses: tuple[str, ...]) -> None:
 @click.option(
     "--dry-run",
     "plan",
-    cls=RenamedOption,
-    old_name="--plan",
     is_flag=True,
     help="Show what can be recovered without changing anything.",
 )

@@ -17,7 +17,6 @@ from blockstore.errors import BlockStoreError, Unavailable
 from blockstore.formatting import format_short_duration, format_size
 from blockstore_cli.cluster.commands import parse_zone_levels
 from blockstore_cli.output import ProgressLine, confirm, print_notice, print_result
-from blockstore_cli.renamed_option import RenamedOption
 from blockstore_cli.settings import CommandGroup, StoreCommand, example, settings
 
 POLL_SECONDS = 0.5
@@ -25,8 +24,6 @@ POLL_SECONDS = 0.5
 _plan_option = click.option(
     "--dry-run",
     "only_plan",
-    cls=RenamedOption,
-    old_name="--plan",
     is_flag=True,
     help=(
         "Show what would happen, without changing anything. The output includes a plan ID that you can pass "

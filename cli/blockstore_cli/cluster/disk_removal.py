@@ -14,7 +14,6 @@ from blockstore.errors import InvalidRequest, Unavailable
 from blockstore.formatting import format_size
 from blockstore_cli.cluster.decommission import POLL_SECONDS
 from blockstore_cli.output import ProgressLine, confirm, print_notice, print_result
-from blockstore_cli.renamed_option import RenamedOption
 from blockstore_cli.settings import StoreCommand, example, settings
 
 _node_option = click.option(
@@ -38,8 +37,6 @@ _node_option = click.option(
 @click.option(
     "--dry-run",
     "only_plan",
-    cls=RenamedOption,
-    old_name="--plan",
     is_flag=True,
     help="Show what would happen, without changing anything.",
 )

@@ -116,6 +116,5 @@ def _fetch_bucket_entries(store: blockstore.Store, text: str) -> Iterator[_Searc
 
 
 fs_find = copy(find)
-"""The hidden alias `blockstore fs find`."""
-fs_find.hidden = True
+"""The alias `blockstore fs find`."""
 fs_find.epilog = example("blockstore fs find home:/docs --name '*.pdf'")

@@ -84,7 +84,6 @@ def s3() -> None:
     help="Address at which users reach the S3 port, for the web UI's presigned URLs. Set it behind a proxy "
     "or in a container.",
 )
-@click.option("--pages", metavar="HOST:PORT", hidden=True, help="Alias for --web.")
 def serve(
     address: str,
     tls: Path | None,
@@ -96,7 +95,6 @@ def serve(
     processes: int,
     web: str | None,
     s3_url: str | None,
-    pages: str | None,
 ) -> None:
     """Run an S3 gateway.
 
@@ -104,7 +102,6 @@ def serve(
     stateless, so several gateways can serve one store. After Ctrl-C or SIGTERM, requests in progress have 30
     seconds to finish.
     """
-    web = web or pages
     if s3_url and not web:
         raise click.UsageError("--s3-url applies only to the web UI. Pass --web too.")
     if tls and plain:

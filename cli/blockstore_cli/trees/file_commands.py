@@ -62,7 +62,7 @@ def ls(address: str, in_full: bool) -> None:
         )
 
 
-@click.command("stat", cls=TreeCommand, hidden=True, epilog=example("blockstore fs stat home:/docs/a.txt"))
+@click.command("stat", cls=TreeCommand, epilog=example("blockstore fs stat home:/docs/a.txt"))
 @click.argument("addresses", metavar="TREE:/PATH...", nargs=-1, required=True)
 def stat_files(addresses: tuple[str, ...]) -> None:
     """Show the size, modification time, mode and owner of files."""

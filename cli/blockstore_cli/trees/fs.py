@@ -58,15 +58,12 @@ def create(name: str, policy: str, durability: str | None, exist_ok: bool) -> No
         "clients that write to the tree first."
     ),
 )
-@click.option("--mend", is_flag=True, hidden=True, help="Alias of --repair.")
-@click.option("--nobody-writes", is_flag=True, hidden=True, help="Alias of --offline.")
-def check(name: str, repair: bool, offline: bool, mend: bool, nobody_writes: bool) -> None:
+def check(name: str, repair: bool, offline: bool) -> None:
     """Check a file tree for inconsistencies.
 
     The exit code is 74 if any problem remains unrepaired. Deleted files that still use space are not damage,
     because clients reclaim them. Only --repair --offline lists them, and reclaims them immediately.
     """
-    repair, offline = repair or mend, offline or nobody_writes
     if offline and not repair:
         raise InvalidRequest("--offline requires --repair.")
     checked = ProgressLine("checked", 0, 0)

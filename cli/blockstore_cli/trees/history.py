@@ -88,7 +88,6 @@ def log(address: str) -> None:
 
 @click.command(
     "diff",
-    hidden=True,
     cls=TreeCommand,
     epilog=example("blockstore fs diff home@monday", "blockstore fs diff home@monday:/docs home@friday"),
 )

@@ -329,7 +329,6 @@ def discard(name: str, offset: int, length: int, yes: bool, force: bool) -> None
 
 @block.command(
     "diff",
-    hidden=True,
     epilog=example("blockstore block diff vm1@monday", "blockstore block diff vm1@monday vm1@friday"),
 )
 @click.argument("since", metavar="DEVICE@SNAPSHOT")

@@ -259,11 +259,10 @@ def _build_set_policy(kind: VolumeKindSpec) -> click.Command:
 
 
 def _build_clone(kind: VolumeKindSpec) -> click.Command:
-    """Build the hidden alias of `snapshot clone` for one kind of volume."""
+    """Build the alias of `snapshot clone` for one kind of volume."""
 
     @click.command(
         "clone",
-        hidden=True,
         cls=StoreCommand,
         help=(
             f"Create a writable {kind.label} from a snapshot.\n\nNo data is copied. Later changes to the "
@@ -320,11 +319,10 @@ def _build_flatten(kind: VolumeKindSpec) -> click.Command:
 
 
 def _build_rollback(kind: VolumeKindSpec) -> click.Command:
-    """Build the hidden alias of `snapshot rollback` for one kind of volume."""
+    """Build the alias of `snapshot rollback` for one kind of volume."""
 
     @click.command(
         "rollback",
-        hidden=True,
         cls=StoreCommand,
         help=(
             f"Roll a {kind.label} back to a snapshot.\n\nThe command first takes a snapshot of the "

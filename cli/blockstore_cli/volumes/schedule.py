@@ -14,7 +14,6 @@ from blockstore.schedules.normalization import normalize_rules, normalize_zone
 from blockstore.schedules.retention_forecast import RetentionForecast, forecast_retention
 from blockstore.schedules.slots import FALLBACK_ZONE, Schedule, local_zone, parse_schedule, parse_time
 from blockstore_cli.output import confirm, format_table, print_line, print_notice, print_result
-from blockstore_cli.renamed_option import RenamedOption
 from blockstore_cli.settings import CommandGroup, example, settings
 from blockstore_cli.timestamps import format_timestamp
 
@@ -52,8 +51,6 @@ def schedule() -> None:
 @click.option(
     "--time-zone",
     "zone",
-    cls=RenamedOption,
-    old_name="--zone",
     default="",
     help="Use this time zone, such as Europe/Berlin. Defaults to this machine's time zone.",
 )
@@ -132,8 +129,6 @@ def _wait_for_first_snapshot(
 @click.option(
     "--dry-run",
     "preview",
-    cls=RenamedOption,
-    old_name="--preview",
     is_flag=True,
     help="Show why each snapshot is retained and when it will be deleted. Requires NAME.",
 )

@@ -1,6 +1,6 @@
 """The snapshot subcommands that all kinds of volume share: create, list, hold, release and delete.
 
-With `only_kind`, a command is the hidden alias in that kind's group, and refuses other volumes.
+With `only_kind`, a command is the alias in that kind's group, and refuses other volumes.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def measure_unique_bytes(
     return n_bytes
 
 
-snapshot_argument = click.argument("arguments", metavar="VOLUME@SNAPSHOT", nargs=-1, required=True)
+snapshot_argument = click.argument("target", metavar="VOLUME@SNAPSHOT")
 snapshots_argument = click.argument("arguments", metavar="VOLUME@SNAPSHOT...", nargs=-1, required=True)
 exist_ok_option = click.option(
     "--exist-ok", is_flag=True, help="Succeed if the snapshot already exists, and leave it unchanged."
@@ -70,8 +70,8 @@ exist_ok_option = click.option(
 
 
 def build_snapshot_group(kind: VolumeKindSpec) -> click.Group:
-    """Build the hidden `snapshot` command group for one kind of volume."""
-    group = CommandGroup("snapshot", hidden=True, help=f"Alias of `blockstore snapshot` for {kind.label}s.")
+    """Build the `snapshot` command group for one kind of volume."""
+    group = CommandGroup("snapshot", help=f"Alias of `blockstore snapshot` for {kind.label}s.")
     add_snapshot_commands(group, kind)
     return group
 
@@ -83,25 +83,8 @@ def add_snapshot_commands(group: click.Group, only_kind: VolumeKindSpec | None =
         group.add_command(build(only_kind, command))
 
 
-def _parse_snapshots(arguments: Sequence[str]) -> list[tuple[str, str]]:
-    """Parse `VOLUME@SNAPSHOT...` or `VOLUME SNAPSHOT...` into pairs of names."""
-    if len(arguments) > 1 and "@" not in arguments[0]:
-        return [(arguments[0], name) for name in arguments[1:]]
-    return [parse_source("VOLUME", argument) for argument in arguments]
-
-
-def _parse_one_snapshot(arguments: Sequence[str]) -> tuple[str, str]:
-    """Parse `VOLUME@SNAPSHOT` or `VOLUME SNAPSHOT`."""
-    first, *others = _parse_snapshots(arguments)
-    if others:
-        raise click.UsageError("This command takes only one VOLUME@SNAPSHOT.")
-    return first
-
-
 def _parse_snapshot_set(arguments: Sequence[str]) -> tuple[tuple[str, ...], str]:
-    """Parse `VOLUME@SNAPSHOT...` or `SNAPSHOT VOLUME...` into the volumes and their one snapshot name."""
-    if len(arguments) > 1 and not any("@" in argument for argument in arguments):
-        return tuple(dict.fromkeys(arguments[1:])), arguments[0]
+    """Parse `VOLUME@SNAPSHOT...` into the volumes and their one snapshot name."""
     volumes, names = zip(*(parse_source("VOLUME", argument) for argument in arguments), strict=True)
     if len(set(names)) > 1:
         raise InvalidRequest("Snapshots that are taken together must all have the same name.")
@@ -118,12 +101,12 @@ def _build_create(only_kind: VolumeKindSpec | None, command: str) -> click.Comma
     @click.command("create", cls=StoreCommand, epilog=example(f"{command} create photos@monday"))
     @snapshot_argument
     @exist_ok_option
-    def run(arguments: tuple[str, ...], exist_ok: bool) -> None:
+    def run(target: str, exist_ok: bool) -> None:
         """Take a snapshot of a volume.
 
         The snapshot contains every write that was acknowledged up to that moment, and no later writes.
         """
-        volume, name = _parse_one_snapshot(arguments)
+        volume, name = parse_source("VOLUME", target)
         with settings().open() as store:
             kind, opened = open_volume(store, volume, only_kind)
             snapshot = opened.snapshot(name, exist_ok=exist_ok)
@@ -256,8 +239,8 @@ def _build_hold(only_kind: VolumeKindSpec | None, command: str) -> click.Command
         epilog=example(f"{command} hold photos@monday"),
     )
     @snapshot_argument
-    def run(arguments: tuple[str, ...]) -> None:
-        volume, name = _parse_one_snapshot(arguments)
+    def run(target: str) -> None:
+        volume, name = parse_source("VOLUME", target)
         with settings().open() as store:
             kind, opened = open_volume(store, volume, only_kind)
             opened.hold_snapshot(name)
@@ -279,8 +262,8 @@ def _build_release(only_kind: VolumeKindSpec | None, command: str) -> click.Comm
         epilog=example(f"{command} release photos@monday"),
     )
     @snapshot_argument
-    def run(arguments: tuple[str, ...]) -> None:
-        volume, name = _parse_one_snapshot(arguments)
+    def run(target: str) -> None:
+        volume, name = parse_source("VOLUME", target)
         with settings().open() as store:
             kind, opened = open_volume(store, volume, only_kind)
             opened.release_snapshot(name)
@@ -304,7 +287,7 @@ def _build_delete(only_kind: VolumeKindSpec | None, command: str) -> click.Comma
     @snapshots_argument
     @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
     def run(arguments: tuple[str, ...], yes: bool) -> None:
-        targets = list(dict.fromkeys(_parse_snapshots(arguments)))
+        targets = list(dict.fromkeys(parse_source("VOLUME", argument) for argument in arguments))
         with settings().open() as store:
             volumes = {volume: open_volume(store, volume, only_kind) for volume in dict(targets)}
             frees: dict[tuple[str, str], int] = {}

@@ -33,24 +33,9 @@ _mode_option = click.option(
 _yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 
 
-class _StateChoice(click.Choice):  # type: ignore[type-arg]  # generic since click 8.2
-    """A choice that ignores case, and also accepts the spellings of S3 and of `mc`."""
-
-    def __init__(self, choices: list[str], **aliases: str) -> None:
-        super().__init__(choices, case_sensitive=False)
-        self._aliases = aliases
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        return super().convert(self._aliases.get(str(value).lower(), value), param, ctx)
-
-
 @click.command(cls=StoreCommand, epilog=example("blockstore bucket versioning docs on"))
 @click.argument("name")
-@click.argument(
-    "state",
-    type=_StateChoice(["on", "suspend"], enable="on", enabled="on", suspended="suspend"),
-    required=False,
-)
+@click.argument("state", type=click.Choice(["on", "suspend"], case_sensitive=False), required=False)
 def versioning(name: str, state: str | None) -> None:
     """Show or set whether a bucket keeps object versions.
 

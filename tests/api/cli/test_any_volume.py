@@ -32,9 +32,9 @@ def snapshot_names(command, target: str) -> list[str]:
 def test_snapshot_life_cycle(command, noun) -> None:
     name, other = create(command, noun, f"life-{noun}"), create(command, noun, f"other-{noun}")
     assert command("snapshot", "create", f"{name}@a", "--json").json()[FIELDS[noun]] == name
-    command("snapshot", "create", name, "b")
+    command("snapshot", "create", f"{name}@b")
     command("snapshot", "together", f"{name}@c", f"{other}@c")
-    command("snapshot", "together", "d", name, other)
+    command("snapshot", "together", f"{name}@d", f"{other}@d")
     assert snapshot_names(command, name) == ["a", "b", "c", "d"]
     assert snapshot_names(command, f"{name}@b") == ["b"]
     assert command("snapshot", "list", name).out == command(noun, "snapshot", "list", name).out
@@ -71,12 +71,14 @@ def test_diff_rollback_and_undo(command, noun, tmp_path) -> None:
     [
         ("snapshot create b", 64),
         ("snapshot create b@", 64),
-        ("snapshot create b x y", 64),
+        ("snapshot create b x", 64),
         ("snapshot create b@x t@x", 64),
         ("snapshot create none@x", 66),
         ("snapshot together b@x t@x", 64),
         ("snapshot together b@x b@y", 64),
         ("snapshot together b t@x", 64),
+        ("snapshot together x b", 64),
+        ("snapshot delete b s --yes", 64),
         ("snapshot delete b --yes", 64),
         ("snapshot delete b@s t --yes", 64),
         ("snapshot delete b@s:file --yes", 64),
@@ -100,10 +102,11 @@ def test_refused_command_changes_no_snapshot(command, store, line, code) -> None
 
 
 @pytest.mark.parametrize("noun", FIELDS)
-def test_help_and_suggestions_omit_aliases(command, noun) -> None:
+def test_help_lists_aliases(command, noun) -> None:
     listed = set(re.findall(r"^  (\w+)  ", command(noun, "--help").out, re.MULTILINE))
-    assert listed & {"create", "snapshot", "clone", "rollback", "diff", "find"} == {"create"}
-    assert re.findall("`(.*?)`", command("rollback", code=64).err) == ["blockstore snapshot rollback"]
+    own = {"bucket": set(), "block": {"diff"}, "fs": {"diff", "find", "stat"}}[noun]
+    assert listed >= {"snapshot", "clone", "rollback", *own}
+    assert f"`blockstore {noun} rollback`" in command("rollback", code=64).err
 
 
 def test_ls_all_lists_every_kind(command, store) -> None:

@@ -241,12 +241,12 @@ def test_snapshots_are_created_listed_and_deleted(
 ) -> None:
     name, size = device.name, device.size
     assert "no snapshots" in command("block", "snapshot", "list", name).out
-    created = command("block", "snapshot", "create", name, "one", "--json").json()
+    created = command("block", "snapshot", "create", f"{name}@one", "--json").json()
     assert (created["device"], created["name"], created["size_bytes"]) == (name, "one", size)
     device.resize(MiB)
-    assert f"{name}@two" in command("block", "snapshot", "create", name, "two").out
+    assert f"{name}@two" in command("block", "snapshot", "create", f"{name}@two").out
     store.create_block_device(f"{name}-b", 5)
-    both = command("block", "snapshot", "together", "both", name, f"{name}-b")
+    both = command("block", "snapshot", "together", f"{name}@both", f"{name}-b@both")
     assert f"{name}@both, {name}-b@both" in both.out
     listed = command("block", "snapshot", "list", name, "--json").json()
     assert listed["device"] == name
@@ -265,9 +265,9 @@ def test_snapshots_are_created_listed_and_deleted(
         ("two", ["1.0", "MiB"]),
         ("both", ["1.0", "MiB"]),
     ]
-    assert f"{name}@one" in command("block", "snapshot", "delete", name, "one", code=64).err
-    assert "snapshot 'none'" in command("block", "snapshot", "delete", name, "none", code=66).err
-    result = command("block", "snapshot", "delete", name, "one", "--yes", "--json").json()
+    assert f"{name}@one" in command("block", "snapshot", "delete", f"{name}@one", code=64).err
+    assert "snapshot 'none'" in command("block", "snapshot", "delete", f"{name}@none", code=66).err
+    result = command("block", "snapshot", "delete", f"{name}@one", "--yes", "--json").json()
     assert result == {"device": name, "deleted": "one"}
     assert [snapshot.name for snapshot in device.snapshots()] == ["two", "both"]
     device.write(0, b"it goes on")

@@ -85,7 +85,7 @@ def test_invalid_commands_are_rejected(command: CommandRunner, tmp_path: Path) -
         (("delete", "vm3"), 64, "--yes"),
         (("diff", "vm3"), 64, "DEVICE@SNAPSHOT"),
         (("diff", "vm3@a", "vm1@b"), 64, "same block device"),
-        (("snapshot", "delete", "vm3", "x", "--yes"), 66, "snapshot 'x'"),
+        (("snapshot", "delete", "vm3@x", "--yes"), 66, "snapshot 'x'"),
         (("read", "vm3", str(tmp_path)), 64, "Is a directory"),
     ):
         assert message in command("block", *arguments, code=code).err, arguments

@@ -108,7 +108,7 @@ def test_directory_round_trips_through_snapshot(command: CommandRunner, tmp_path
     command("bucket", "create", "t1")
     copied = command("cp", "-r", source, "t1:2026", "--json").json()
     assert (copied["objects"], copied["left_out"]) == (61, [])
-    command("snapshot", "create", "t1", "before")
+    command("snapshot", "create", "t1@before")
     command("rm", "-r", "t1:2026/d1", "--yes")
     command("put", __file__, "t1:2026/large")
     command("cp", "-r", "t1@before:2026", tmp_path / "then")
@@ -132,14 +132,14 @@ def test_symlinks_are_rejected_or_skipped(command: CommandRunner, tmp_path: Path
 def test_snapshots_are_listed_and_deleted(command: CommandRunner) -> None:
     command("bucket", "create", "s1")
     command("put", __file__, "s1:x")
-    command("snapshot", "create", "s1", "one")
-    command("snapshot", "create", "s1", "one", code=73)
-    command("snapshot", "create", "s1", "a/b", code=64)
+    command("snapshot", "create", "s1@one")
+    command("snapshot", "create", "s1@one", code=73)
+    command("snapshot", "create", "s1@a/b", code=64)
     listed = command("snapshot", "list", "s1", "--json").json()["snapshots"]
     assert [snapshot["name"] for snapshot in listed] == ["one"]
-    command("snapshot", "delete", "s1", "two", "--yes", code=66)
-    command("snapshot", "delete", "s1", "one", code=64)
-    command("snapshot", "delete", "s1", "one", "--yes")
+    command("snapshot", "delete", "s1@two", "--yes", code=66)
+    command("snapshot", "delete", "s1@one", code=64)
+    command("snapshot", "delete", "s1@one", "--yes")
     command("ls", "s1@one:", code=66)
 
 
@@ -148,7 +148,7 @@ def test_diff_and_log_report_changes(command: CommandRunner, tmp_path: Path) -> 
     (tmp_path / "file").write_bytes(b"1" * 2_048)
     command("put", __file__, "h1:a")
     command("put", __file__, "h1:b")
-    command("snapshot", "create", "h1", "one")
+    command("snapshot", "create", "h1@one")
     command("put", tmp_path / "file", "h1:a")
     command("rm", "h1:b")
     command("put", tmp_path / "file", "h1:c\x1b")
@@ -164,7 +164,7 @@ def test_diff_and_log_report_changes(command: CommandRunner, tmp_path: Path) -> 
     ]
     assert (changes[0]["new"]["size"], changes[1]["new"]) == (2_048, None)
     assert counts == {"added": 1, "changed": 1, "removed": 1}
-    command("snapshot", "create", "h1", "two")
+    command("snapshot", "create", "h1@two")
     assert len(command("snapshot", "diff", "h1@one:b", "h1@two").out.splitlines()) == 2
     for arguments in (["h1"], ["h1@one", "h1"], ["h1@one", "h2@two"]):
         command("snapshot", "diff", *arguments, code=64)
@@ -186,7 +186,7 @@ def test_restore_prints_working_undo_command(command: CommandRunner, tmp_path: P
     (tmp_path / "new").write_bytes(b"new")
     for name in ("d/a b", "d/c", "e"):
         command("put", __file__, f"back1:{name}")
-    command("snapshot", "create", "back1", "one")
+    command("snapshot", "create", "back1@one")
     command("put", tmp_path / "new", "back1:d/a b")
     command("rm", "back1:d/c", "back1:e")
     lines = command("restore", "back1:d/a b", "--at", "one", "--dry-run").out.splitlines()
@@ -211,7 +211,7 @@ def test_restore_prints_working_undo_command(command: CommandRunner, tmp_path: P
 def test_restore_accepts_snapshot_name_or_time(command: CommandRunner) -> None:
     command("bucket", "create", "back2")
     command("put", __file__, "back2:x")
-    command("snapshot", "create", "back2", "20300101")
+    command("snapshot", "create", "back2@20300101")
     assert "@20300101" in command("restore", "back2:x", "--at", "20300101").out
     soon = (datetime.now() + timedelta(minutes=1)).isoformat(sep=" ", timespec="minutes")  # Local time.
     assert "@20300101" in command("restore", "-r", "back2:", "--at", soon).out
@@ -223,7 +223,7 @@ def test_restore_accepts_snapshot_name_or_time(command: CommandRunner) -> None:
 def test_a_bucket_is_rolled_back_and_forward(command: CommandRunner) -> None:
     command("bucket", "create", "back3")
     command("put", __file__, "back3:x")
-    command("snapshot", "create", "back3", "one")
+    command("snapshot", "create", "back3@one")
     command("rm", "back3:x")
     command("put", __file__, "back3:y")
     assert "--yes" in command("snapshot", "rollback", "back3@one", code=64).err
@@ -240,17 +240,17 @@ def test_a_bucket_is_rolled_back_and_forward(command: CommandRunner) -> None:
 
 def test_a_held_snapshot_is_released_before_it_is_deleted(command: CommandRunner) -> None:
     command("bucket", "create", "hold1")
-    command("snapshot", "create", "hold1", "kept")
-    command("snapshot", "hold", "hold1", "other", code=66)
-    assert command("snapshot", "hold", "hold1", "kept", "--json").json()["held"] is True
+    command("snapshot", "create", "hold1@kept")
+    command("snapshot", "hold", "hold1@other", code=66)
+    assert command("snapshot", "hold", "hold1@kept", "--json").json()["held"] is True
     assert command("snapshot", "list", "hold1").out.splitlines()[1].endswith("held")
-    refused = command("snapshot", "delete", "hold1", "kept", "--yes", code=65).err
+    refused = command("snapshot", "delete", "hold1@kept", "--yes", code=65).err
     assert "'kept'" in refused
     assert "blockstore snapshot release" in refused
     assert "'kept' of bucket 'hold1'" in command("bucket", "delete", "hold1", "--yes", code=65).err
-    command("snapshot", "release", "hold1", "kept")
+    command("snapshot", "release", "hold1@kept")
     assert command("snapshot", "list", "hold1", "--json").json()["snapshots"][0]["held"] is False
-    command("snapshot", "delete", "hold1", "kept", "--yes")
-    command("snapshot", "create", "hold1", "kept")
-    command("snapshot", "hold", "hold1", "kept")
+    command("snapshot", "delete", "hold1@kept", "--yes")
+    command("snapshot", "create", "hold1@kept")
+    command("snapshot", "hold", "hold1@kept")
     command("bucket", "delete", "hold1", "--yes", "--even-held")

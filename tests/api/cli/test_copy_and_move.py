@@ -463,7 +463,7 @@ restore b:d\a/x\a --at one --dry-run|restore b:d\a/x\a --at one|restore b:d\a/x\
 put {here}/in\a/y\a b:|cp b:y\a b:z\a|mv b:z\a b:zz\a|cp b:y\a {here}/out\a|get b:y\a {here}/out\a
 cp -r {here}/in\a b:w\a --dry-run|cp -r {here}/in\a b:w\a|cp -r b:w\a {here}/in\a --delete
 rm b:no\a|rm -r b:no\a|rm -r b:d\a|get b:no\a|mv -r b:w\a b:v\a|mv b:v\a b:u|put {here}/no\a b:
-cp no\a b:|get b:y\a {here}/in\a|cp -r no\a b:|ls no\a|bucket show no\a|block show no\a|snapshot create b no\a
+cp no\a b:|get b:y\a {here}/in\a|cp -r no\a b:|ls no\a|bucket show no\a|block show no\a|snapshot create b@no\a
 no\a
 """.strip()
     .replace("\n", "|")

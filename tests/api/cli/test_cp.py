@@ -44,7 +44,7 @@ def run_before_copy(monkeypatch: pytest.MonkeyPatch, work: Callable[[], object])
 def test_repeated_copy_sends_only_changes(command: CommandRunner, source: Path, tmp_path: Path) -> None:
     command("bucket", "create", "r1")
     assert command("cp", "-r", source, "r1:x", "--json").json()["objects"] == 3
-    command("snapshot", "create", "r1", "one")
+    command("snapshot", "create", "r1@one")
     again = command("cp", "-r", source, "r1:x", "--json").json()
     assert (again["objects"], again["equal"], again["bytes"]) == (0, 3, 0)
     assert command("snapshot", "diff", "r1@one").out == "0 added, 0 changed, 0 removed.\n"
@@ -141,7 +141,7 @@ def test_copy_between_buckets(command: CommandRunner, source: Path) -> None:
     (source / "large").write_bytes(os.urandom(9_000_000))  # several pieces
     command("cp", "-r", source, "r7:x")
     command("put", source / "a", "r7:x/b", "--meta", "camera=old")
-    command("snapshot", "create", "r7", "one")
+    command("snapshot", "create", "r7@one")
     command("rm", "r7:x/a")
     assert command("cp", "-r", "r7@one:x", "r8:y", "--json").json()["objects"] == 5
     assert command("cp", "-r", "r7:x", "r7:z", "--json").json()["objects"] == 4

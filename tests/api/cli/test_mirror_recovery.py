@@ -54,7 +54,7 @@ def test_lost_writes_lists_only_uncopied_changes_after_a_failback(store, command
     run(store, kind, sync_pair, old, new, window=Window())
     lines = command("mirror", "lost-writes", old, "--json").lines()
     assert [line[field] for line in lines if field in line] == [lost]
-    command({"tree": "fs"}.get(kind, kind), "snapshot", "delete", old, "diverged-1-base", "--yes")
+    command({"tree": "fs"}.get(kind, kind), "snapshot", "delete", f"{old}@diverged-1-base", "--yes")
     without_base = command("mirror", "lost-writes", old, "--json").lines()
     assert (without_base[0], len(without_base)) == (lines[0], len(lines) + 1)
     command("mirror", "lost-writes", new, code=NotFound.exit_code)

@@ -46,10 +46,10 @@ def test_schedule_creates_and_expires_snapshots(
 ) -> None:
     command("bucket", "create", "h1")
     file = tmp_path / "now"
-    result = command("schedule", "set", "h1", "hourly=3", "daily=2", "--zone", "UTC", "--json").json()
+    result = command("schedule", "set", "h1", "hourly=3", "daily=2", "--time-zone", "UTC", "--json").json()
     assert (result["keep"], result["at"]) == ("hourly=3 daily=2", "00:00")
     assert names(command, "h1") == [result["snapshot"]]
-    command("snapshot", "create", "h1", "mine")
+    command("snapshot", "create", "h1@mine")
     for hour in range(6):
         file.write_text(f"{hour}")
         command("put", str(file), "h1:now")
@@ -61,14 +61,14 @@ def test_schedule_creates_and_expires_snapshots(
     assert [command("cat", f"h1@{name}:now").out for name in taken[-3:]] == ["3", "4", "5"]
     assert "mine" in names(command, "h1"), "only scheduled snapshots may be deleted"
 
-    shown = command("schedule", "show", "h1", "--preview").out
+    shown = command("schedule", "show", "h1", "--dry-run").out
     assert "hour at minute 0" in shown
     assert all(name in shown for name in taken)
-    prompt = command("schedule", "set", "h1", "daily=1", "--zone", "UTC", code=64).err
+    prompt = command("schedule", "set", "h1", "daily=1", "--time-zone", "UTC", code=64).err
     assert "--yes" in prompt
     assert any(name in prompt for name in taken)
     assert set(taken) <= set(names(command, "h1")), "the change was not confirmed"
-    command("schedule", "set", "h1", "daily=1", "--zone", "UTC", "--yes")
+    command("schedule", "set", "h1", "daily=1", "--time-zone", "UTC", "--yes")
     assert len(names(command, "h1")) < len(taken) + 1
     remaining = names(command, "h1")
     n_scheduled = len(set(remaining) - {"mine"})
@@ -82,7 +82,7 @@ def test_missed_snapshots_are_reported(
     command: CommandRunner, later: Callable[[float], None], tmp_path
 ) -> None:
     command("bucket", "create", "h2")
-    command("schedule", "set", "h2", "hourly=9", "--zone", "UTC")
+    command("schedule", "set", "h2", "hourly=9", "--time-zone", "UTC")
     assert "snapshot-missed" not in command("cluster", "status", "--json").out
     later(4 * HOUR)
     (tmp_path / "x").write_text("x")
@@ -97,13 +97,13 @@ def test_block_devices_and_trees_have_schedules_too(
 ) -> None:
     command("fs", "create", "s1")
     command("schedule", "set", "s1", "hourly=3")
-    assert len(command("schedule", "show", "s1", "--preview", "--json").json()["snapshots"]) == 1
+    assert len(command("schedule", "show", "s1", "--dry-run", "--json").json()["snapshots"]) == 1
     command("block", "create", "d1", "1MiB")
     command("schedule", "set", "d1", "daily=3", "--at", "2:30", "--time-zone", "Europe/Berlin")
-    (shown,) = (command("schedule", "show", "d1", "--preview", "--json").json(),)
+    (shown,) = (command("schedule", "show", "d1", "--dry-run", "--json").json(),)
     assert (shown["kind"], shown["at"], len(shown["snapshots"])) == ("block", "02:30", 1)
     assert "'nix'" in command("schedule", "show", "nix", code=66).err
-    assert "name" in command("schedule", "show", "--preview", code=64).err
+    assert "name" in command("schedule", "show", "--dry-run", code=64).err
 
 
 @pytest.fixture
@@ -126,7 +126,7 @@ def test_unnamed_time_zone_causes_warning(command: CommandRunner, zone: None) ->
     shown = command("schedule", "show", "z1")
     assert "day at 02:30 (UTC)" in shown.out
     assert "--time-zone" in shown.err
-    command("schedule", "set", "z1", "daily=3", "--zone", "Europe/Berlin", "--yes")
+    command("schedule", "set", "z1", "daily=3", "--time-zone", "Europe/Berlin", "--yes")
     assert command("schedule", "show", "z1").err == ""
 
 

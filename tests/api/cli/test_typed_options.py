@@ -15,7 +15,7 @@ __all__ = ["command", "directory", "select_store"]
 
 def test_schedules_are_stored_in_canonical_form(command, directory):
     command("bucket", "create", "a")
-    command("schedule", "set", "a", "Daily=14", "--zone", "utc")
+    command("schedule", "set", "a", "Daily=14", "--time-zone", "utc")
     with blockstore.open(directory) as store:
         store.create_bucket("b")
         store.set_schedule("b", "WEEKLY=2", zone="america/new york")

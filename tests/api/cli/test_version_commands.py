@@ -135,13 +135,8 @@ def test_interrupted_deletion_is_shown_and_can_be_canceled(command, store, bucke
     assert [version.mode for version in bucket.versions()] == ["compliance"]
 
 
-def test_s3_spellings_of_states(command, bucket):
-    for word, state in (
-        ("Suspended", "suspended"),
-        ("Enabled", "enabled"),
-        ("SUSPEND", "suspended"),
-        ("ON", "enabled"),
-    ):
+def test_states_ignore_case(command, bucket):
+    for word, state in (("SUSPEND", "suspended"), ("ON", "enabled")):
         assert command("bucket", "versioning", "b", word, "--json").json()["versioning"] == state
     bucket.set_lock()
     bucket.put("a", b"1")

@@ -160,7 +160,7 @@ def test_older_snapshot_of_unrecorded_files_is_downloaded(side, monkeypatch, has
     if not has_cache:
         monkeypatch.setenv("XDG_CACHE_HOME", os.devnull)
     side.write_unrecorded(b"1")
-    assert run(f"snapshot create {side.volume.name} old") == 0
+    assert run(f"snapshot create {side.volume.name}@old") == 0
     side.write_unrecorded(b"2")
     download(side)
     assert run(f"{side.command} {side.volume.name}@old:{side.folder} out") == 0
@@ -284,7 +284,7 @@ def test_restore_of_missing_files_lists_a_change(store):
     side = TreeSide(store)
     build("build", b"1")
     upload(side)
-    assert run(f"snapshot create {side.volume.name} old") == 0
+    assert run(f"snapshot create {side.volume.name}@old") == 0
     side.write_unrecorded(b"2")
     assert side.volume.restore_missing("/app", "old").differing == (
         "/app/lib/large.bin",

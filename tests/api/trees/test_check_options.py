@@ -1,4 +1,4 @@
-"""`fs check --repair` and `--offline`, and their older names."""
+"""`fs check --repair` and `--offline`."""
 
 from __future__ import annotations
 
@@ -14,17 +14,13 @@ __all__ = ["command", "directory", "select_store", "store"]
 LEFTOVER = "/.blockstore-0123456789abcdef"
 
 
-@pytest.mark.parametrize("repair", ["--repair", "--mend"])
-@pytest.mark.parametrize("offline", ["--offline", "--nobody-writes"])
-def test_leftovers_are_deleted_only_by_an_offline_repair(
-    command: CommandRunner, store, repair: str, offline: str
-) -> None:
+def test_leftovers_are_deleted_only_by_an_offline_repair(command: CommandRunner, store) -> None:
     tree = store.create_file_tree("home", exist_ok=True)
     tree.write(LEFTOVER, b"x")
-    command("fs", "check", "home", offline, code=InvalidRequest.exit_code)
-    assert command("fs", "check", "home", repair, "--json", code=Corrupt.exit_code).json()["mended"] == 0
+    command("fs", "check", "home", "--offline", code=InvalidRequest.exit_code)
+    assert command("fs", "check", "home", "--repair", "--json", code=Corrupt.exit_code).json()["mended"] == 0
     assert tree.exists(LEFTOVER)
-    assert command("fs", "check", "home", repair, offline, "--json").json()["mended"] == 1
+    assert command("fs", "check", "home", "--repair", "--offline", "--json").json()["mended"] == 1
     assert tree.listdir("/") == []
 
 
@@ -37,9 +33,3 @@ def test_equal_problems_are_counted_on_one_line(
     repeated, single, _ = command("fs", "check", "home", code=Corrupt.exit_code).out.splitlines()
     assert ("147" in repeated, single) == (True, problems[-1])
     assert command("fs", "check", "home", "--json", code=Corrupt.exit_code).json()["problems"] == problems
-
-
-def test_help_shows_only_the_current_names(command: CommandRunner) -> None:
-    words = set(command("fs", "check", "--help").out.split())
-    assert {"--repair", "--offline"} <= words
-    assert words.isdisjoint({"--mend", "--nobody-writes"})

@@ -24,7 +24,7 @@ def test_a_dash_is_standard_output(
     Path("a").write_text("hello\n")
     command("fs", "create", "out")
     command("fs", "cp", "a", "out:/a")
-    command("fs", "snapshot", "create", "out", "one")
+    command("fs", "snapshot", "create", "out@one")
     for line in (("cp", "out:/a"), ("fs", "cp", "out:/a"), ("fs", "cp", "out@one:/a")):
         assert command(*line, "-").out == "hello\n"
     assert os.listdir() == ["a"]

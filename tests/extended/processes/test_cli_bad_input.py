@@ -137,11 +137,11 @@ LINES: list[tuple[str, int, str]] = [
     ("bucket create c --policy ec(4,2)", 64, "replicated(1"),
     ("bucket create c --policy ec(0,0)", 64, "ec(0,0)"),
     ("bucket create c --policy raid5", 64, "'raid5'"),
-    ("snapshot create none s", 66, "volume 'none'"),
-    ("snapshot create b s", 73, "snapshot 's'"),
+    ("snapshot create none@s", 66, "volume 'none'"),
+    ("snapshot create b@s", 73, "snapshot 's'"),
     ("snapshot list none", 66, "volume 'none'"),
-    ("snapshot delete b none --yes", 66, "snapshot 'none'"),
-    ("snapshot delete b s", 64, "--yes"),
+    ("snapshot delete b@none --yes", 66, "snapshot 'none'"),
+    ("snapshot delete b@s", 64, "--yes"),
     ("node show 99", 66, "node 99"),
     ("credential create x --role read", 64, "--s3"),
     # ranges and preconditions
@@ -240,7 +240,8 @@ def test_invalid_bucket_name_is_rejected(name: str, here: Path, refused: Refused
 
 @pytest.mark.parametrize("name", ["", "..", "a b", "a/b", "ü", "a\nb", "n" * 129, "a:b", "a@b"])
 def test_invalid_snapshot_name_is_rejected(name: str, here: Path, refused: Refused) -> None:
-    assert "snapshot name" in refused(64, "snapshot", "create", "b", "--", name)
+    expected = "is not a snapshot" if name in ("", "a:b") else "snapshot name"
+    assert expected in refused(64, "snapshot", "create", f"b@{name}")
     with blockstore.open(os.environ["BLOCKSTORE"]) as opened:
         assert [entry.name for entry in opened.bucket("b").snapshots()] == ["s"]
 

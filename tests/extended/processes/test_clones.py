@@ -139,7 +139,7 @@ async def test_clones_survive_owner_kills_and_parent_deletion(
 @pytest.mark.usefixtures("configured")
 def test_cli_clones_and_flattens_bucket_and_device(command: CommandRunner) -> None:
     command("bucket", "create", "photos", "--policy", "replicated(3)")
-    command("snapshot", "create", "photos", "s")
+    command("snapshot", "create", "photos@s")
     created = command("snapshot", "clone", "photos@s", "copy", "--json").json()
     assert created == {
         "name": "copy",
@@ -164,7 +164,7 @@ def test_cli_clones_and_flattens_bucket_and_device(command: CommandRunner) -> No
     assert command("bucket", "flatten", "photos", "--json").json() == {"name": "photos", "clone_of": ""}
 
     command("block", "create", "vm1", "1M")
-    command("block", "snapshot", "create", "vm1", "s")
+    command("block", "snapshot", "create", "vm1@s")
     created = command("snapshot", "clone", "vm1@s", "vm2", "--json").json()
     assert (created["kind"], created["clone_of"]) == ("block", "vm1@s")
     assert command("block", "show", "vm2", "--json").json()["clone_of"] == "vm1@s"

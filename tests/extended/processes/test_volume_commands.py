@@ -34,15 +34,15 @@ SHARED = (
     "list",
     "show NAME",
     "set-policy NAME 'replicated(1)'",
-    "snapshot create NAME monday",
+    "snapshot create NAME@monday",
     "snapshot list NAME",
-    "snapshot hold NAME monday",
-    "snapshot release NAME monday",
+    "snapshot hold NAME@monday",
+    "snapshot release NAME@monday",
     "clone NAME@monday NAME-2",
     "flatten NAME-2",
-    "snapshot together noon NAME NAME-2",
+    "snapshot together NAME@noon NAME-2@noon",
     "rollback NAME@monday",
-    "snapshot delete NAME noon",
+    "snapshot delete NAME@noon",
     "delete NAME",
 )
 
@@ -54,13 +54,12 @@ def verbs_of(group: click.Group) -> set[str]:
 
 @pytest.mark.parametrize("noun", GROUPS)
 def test_shared_commands_are_complete_and_documented(noun: str) -> None:
-    shared = {line.partition(" NAME")[0].removesuffix(" noon") for line in SHARED}
+    shared = {line.partition(" NAME")[0] for line in SHARED}
     assert shared == verbs_of(GROUPS[noun]) - OWN[noun]
     page = (ROOT / "docs" / "reference" / "commands.md").read_text()
     headings = set(re.findall(r"^#+ (.*)$", page, re.MULTILINE))
     for verb in shared:
-        is_alias = GROUPS[noun].commands[verb.split()[0]].hidden
-        assert (f"snapshot {verb.split()[-1]}" if is_alias else f"{noun} {verb}") in headings
+        assert (verb if verb.startswith("snapshot ") else f"{noun} {verb}") in headings
 
 
 @pytest.mark.parametrize("noun", GROUPS)

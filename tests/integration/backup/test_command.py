@@ -267,4 +267,4 @@ def test_daily_retention_uses_the_given_time_zone(
             "--json",
         )
         assert [sorted(entry["kept"]) for entry in command(*line).lines()[:2]] == retained
-    assert "'Berlin'" in command("backup", "prune", repository, "--zone", "Berlin", code=64).err
+    assert "'Berlin'" in command("backup", "prune", repository, "--time-zone", "Berlin", code=64).err

@@ -129,7 +129,7 @@ def test_check_reports_and_separates_files_that_share_an_inode(command, restored
 
         tree = store.file_tree("home")
         before = {name: tree.read(f"/{name}") for name in tree.listdir("/")}
-        command("fs", "check", "home", "--mend", "--nobody-writes")
+        command("fs", "check", "home", "--repair", "--offline")
         assert tree.check() == ([], 0)
         for name in paths("new", N_FILES):
             tree.unlink(name)

@@ -90,7 +90,9 @@ def test_rebuild_creates_a_missing_store(
     with blockstore.open(old) as store:
         store.create_bucket("photos").put("x", b"1")
     command("backup", "init", repository)
-    command("backup", "schedule", repository, "daily=7", "--at", "02:30", "--zone", "UTC", "--store", old)
+    command(
+        "backup", "schedule", repository, "daily=7", "--at", "02:30", "--time-zone", "UTC", "--store", old
+    )
     command("backup", "run", repository, "--store", old)
     output = command("backup", "rebuild", repository, "--store", new)
     assert f"blockstore backup schedule {repository} daily=7 --at 02:30 --time-zone UTC" in output.err

@@ -29,7 +29,7 @@ def test_device_lifecycle(command: CommandRunner, tmp_path: Path) -> None:
     image = random.Random(1).randbytes(3 * MiB + 5)
     (tmp_path / "in").write_bytes(image)
     command("block", "write", "vm1", tmp_path / "in", "--offset", "1M")
-    command("block", "snapshot", "create", "vm1", "one")
+    command("block", "snapshot", "create", "vm1@one")
     command("block", "discard", "vm1", "--offset", "2M", "--length", "1MiB", "--yes")
     command("block", "read", "vm1", tmp_path / "out")
     expected = bytearray(6 * MiB)
@@ -44,7 +44,7 @@ def test_device_lifecycle(command: CommandRunner, tmp_path: Path) -> None:
         {"written_bytes": 0, "zeroed_bytes": MiB},
     ]
     command("block", "resize", "vm1", "8M")
-    command("block", "snapshot", "create", "vm1", "two")
+    command("block", "snapshot", "create", "vm1@two")
     listed = command("block", "snapshot", "list", "vm1", "--json").json()["snapshots"]
     assert [(entry["name"], entry["size_bytes"]) for entry in listed] == [("one", 6 * MiB), ("two", 8 * MiB)]
     shown = command("block", "show", "vm1", "--json").json()
@@ -56,12 +56,12 @@ def test_device_lifecycle(command: CommandRunner, tmp_path: Path) -> None:
         ("diff", "vm1@one", "vm1@two"),
     ):
         assert command("block", *arguments).out
-    created = command("block", "snapshot", "together", "both", "vm1", "--json").json()["snapshots"]
+    created = command("block", "snapshot", "together", "vm1@both", "--json").json()["snapshots"]
     assert [(entry["device"], entry["name"], entry["size_bytes"]) for entry in created] == [
         ("vm1", "both", 8 * MiB)
     ]
-    command("block", "snapshot", "delete", "vm1", "both", "--yes")
-    command("block", "snapshot", "delete", "vm1", "one", "--yes")
+    command("block", "snapshot", "delete", "vm1@both", "--yes")
+    command("block", "snapshot", "delete", "vm1@one", "--yes")
     assert command("block", "delete", "vm1", "--yes", "--json").json() == {"deleted": "vm1"}
     assert "block device 'vm1'" in command("block", "show", "vm1", code=66).err
 

@@ -27,7 +27,7 @@ def test_trailing_slash_makes_destination_a_folder(
     command("cp", __file__, "s1:2026/")
     command("put", __file__, "s1:more/")
     command("cp", f"s1:2026/{THIS}", "s1:again/")
-    command("snapshot", "create", "s1", "one")
+    command("snapshot", "create", "s1@one")
     command("restore", f"s1:2026/{THIS}", "--at", "one", "--to", "old/", "--yes")
     command("mv", f"s1:again/{THIS}", "s1:moved/")
     command("get", f"s1:2026/{THIS}", f"{tmp_path}/new/")
@@ -69,7 +69,7 @@ def test_folder_is_moved_or_copied_into_its_parent(
     for name in ("a/x", "a/a/x", "a/a/a/x"):
         monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(name.encode())))
         command("put", "-", f"m3:{name}")
-    command("snapshot", "create", "m3", "one")
+    command("snapshot", "create", "m3@one")
     command("mv", "-r", "m3:a", "m3:")
     assert [command("cat", f"m3:{name}").out for name in ("x", "a/x", "a/a/x")] == [
         "a/x",
@@ -105,7 +105,7 @@ def test_snapshots_report_unique_bytes(command: CommandRunner, tmp_path: Path) -
         (tmp_path / "file").write_bytes(bytes(100 * number))
         command("put", tmp_path / "file", "k1:x")
         command("put", tmp_path / "file", f"k1:{name}")
-        command("snapshot", "create", "k1", name)
+        command("snapshot", "create", f"k1@{name}")
     listed = command("snapshot", "list", "k1", "--json").json()["snapshots"]
     assert [(entry["name"], entry["only_bytes"]) for entry in listed] == [
         ("one", 100),
@@ -113,10 +113,10 @@ def test_snapshots_report_unique_bytes(command: CommandRunner, tmp_path: Path) -
         ("three", 0),
     ]
     command("rm", "k1:one")  # All three snapshots contain this object.
-    refused = command("snapshot", "delete", "k1", "two", "one", "three", code=64).err
+    refused = command("snapshot", "delete", "k1@two", "k1@one", "k1@three", code=64).err
     assert mentions(refused, "k1@two", "k1@one", "k1@three", "400 B")
-    assert "snapshot 'four'" in command("snapshot", "delete", "k1", "one", "four", "--yes", code=66).err
-    deleted = command("snapshot", "delete", "k1", "two", "one", "three", "--yes", "--json").lines()
+    assert "snapshot 'four'" in command("snapshot", "delete", "k1@one", "k1@four", "--yes", code=66).err
+    deleted = command("snapshot", "delete", "k1@two", "k1@one", "k1@three", "--yes", "--json").lines()
     assert [(entry["deleted"], entry["freed_bytes_max"]) for entry in deleted] == [
         ("two", 200),
         ("one", 100),
@@ -150,9 +150,9 @@ bucket list
 bucket show e1
 bucket set-policy e1 replicated(1)
 bucket flatten e1
-snapshot create e1 two
-snapshot hold e1 two
-snapshot release e1 two
+snapshot create e1@two
+snapshot hold e1@two
+snapshot release e1@two
 snapshot diff e1@one
 snapshot clone e1@one e2
 snapshot rollback e1@two
@@ -174,11 +174,11 @@ cluster unmute kept-once
 node list
 node show 1
 node may-stop 1
-node drain 1 --plan
+node drain 1 --dry-run
 node pause 1
 node keep 1
 node move 1 --zone a
-node remove 1 --plan
+node remove 1 --dry-run
 node replace 1 --with 2
 plan apply 1234 --yes
 durability show
@@ -196,10 +196,10 @@ def test_every_command_handles_embedded_store(
     monkeypatch.chdir(tmp_path)
     command("bucket", "create", "e1")
     command("put", __file__, "e1:x")
-    command("snapshot", "create", "e1", "one")
+    command("snapshot", "create", "e1@one")
     command("rm", "e1:x")
     command("block", "create", "v1", "1M")
-    command("block", "snapshot", "create", "v1", "one")
+    command("block", "snapshot", "create", "v1@one")
     refused = {"node may-stop", "node drain", "node pause", "node remove", "node replace", "plan apply"}
     refused |= {"credential create", "credential revoke"}
     for line in EVERY_COMMAND:
@@ -249,7 +249,7 @@ def test_stream_error_is_reported_concisely(
     command("bucket", "create", "q1", "--exist-ok")
     if not command("ls", "q1").out:
         command("put", __file__, "q1:x")
-        command("snapshot", "create", "q1", "one")
+        command("snapshot", "create", "q1@one")
         command("put", Path(__file__).parent / "conftest.py", "q1:x")
         command("fs", "create", "q3")
         command("fs", "cp", __file__, "q3:/x")

@@ -82,7 +82,7 @@ def test_listings_respect_bucket_prefix_and_snapshot(command: CommandRunner, fil
     command("bucket", "create", "a2-other")
     for name in ("d/1", "d/e/2", "dx", "x"):
         command("put", file, f"a2:{name}")
-    command("snapshot", "create", "a2", "one")
+    command("snapshot", "create", "a2@one")
     command("rm", "a2:d/1")
     command("put", file, "a2:new")
     assert command("ls", "a2").out.split() == ["d/", "dx", "new", "x"]
@@ -175,7 +175,7 @@ def test_cat_and_rm_accept_several_objects(command: CommandRunner, file: Path) -
     for address, content in (("a5:x", b"one "), ("a5b:x", b"two "), ("a5b:y", b"three ")):
         file.write_bytes(content)
         command("put", file, address)
-    command("snapshot", "create", "a5", "s")
+    command("snapshot", "create", "a5@s")
     command("rm", "a5:x", "a5b:x")
     assert command("cat", "a5b:y", "a5@s:x", "a5b:y").out == "three one three "
     assert command("ls", "-r", "a5").out + command("ls", "-r", "a5b").out == "y\n"
@@ -196,7 +196,7 @@ def test_buckets_are_listed_with_policy_and_parent(command: CommandRunner, file:
     assert mentions(created.out, "a6", command("bucket", "show", "a6", "--json").json()["policy"])
     assert command("bucket", "create", "a6b", "--json").json() == {"name": "a6b", "policy": policy}
     command("put", file, "a6b:x")
-    command("snapshot", "create", "a6b", "s")
+    command("snapshot", "create", "a6b@s")
     assert mentions(command("snapshot", "clone", "a6b@s", "a6c").out, "a6c", "a6b@s")
     listed = cells(command("bucket", "list").out)
     assert listed[0] == ["BUCKET", "POLICY", "CLONE OF"]
@@ -222,11 +222,11 @@ def test_snapshot_list_shows_time_and_unique_bytes(
 ) -> None:
     command("bucket", "create", "a7")
     command("put", file, "a7:x")
-    assert mentions(command("snapshot", "create", "a7", "one").out, "a7@one")
+    assert mentions(command("snapshot", "create", "a7@one").out, "a7@one")
     command("rm", "a7:x")
     command("put", file, "a7:y")
-    created = command("snapshot", "create", "a7", "two", "--json").json()
-    assert mentions(command("snapshot", "hold", "a7", "two").out, "a7@two", "hold")
+    created = command("snapshot", "create", "a7@two", "--json").json()
+    assert mentions(command("snapshot", "hold", "a7@two").out, "a7@two", "hold")
     first, second = command("snapshot", "list", "a7", "--json").json()["snapshots"]
     assert {**second, "bucket": "a7"} == {**created, "held": True, "only_bytes": 0}
     assert (first["name"], first["held"], first["only_bytes"]) == ("one", False, 2_000)
@@ -235,19 +235,19 @@ def test_snapshot_list_shows_time_and_unique_bytes(
         ["one", local(first["created"]), str(first["sequence"]), "2.0 KiB"],
         ["two", local(second["created"]), str(second["sequence"]), "0 B", "held"],
     ]
-    assert mentions(command("snapshot", "release", "a7", "two").out, "a7@two")
+    assert mentions(command("snapshot", "release", "a7@two").out, "a7@two")
     monkeypatch.setattr(snapshot_commands, "NAMES_COMPARED_MAX", 1)
     assert [
         entry["only_bytes"] for entry in command("snapshot", "list", "a7", "--json").json()["snapshots"]
     ] == [None] * 2
     assert cells(command("snapshot", "list", "a7").out)[1][3] == "-"
     assert cells(command("snapshot", "list", "a7", "--space").out)[1][3] == "2.0 KiB"
-    assert mentions(command("snapshot", "delete", "a7", "one", code=64).err, "a7@one", "2.0 KiB", "--yes")
+    assert mentions(command("snapshot", "delete", "a7@one", code=64).err, "a7@one", "2.0 KiB", "--yes")
     monkeypatch.setattr(snapshot_commands, "NAMES_COMPARED_MAX", 0)
-    question = command("snapshot", "delete", "a7", "one", code=64).err
+    question = command("snapshot", "delete", "a7@one", code=64).err
     assert mentions(question, "a7@one", "--yes")
     assert not any(mentions(question, unit) for unit in ("B", "KiB"))
-    assert command("snapshot", "delete", "a7", "one", "one", "--yes", "--json").json() == {
+    assert command("snapshot", "delete", "a7@one", "a7@one", "--yes", "--json").json() == {
         "bucket": "a7", "deleted": "one", "freed_bytes_max": None,
     }  # fmt: skip
     monkeypatch.undo()
@@ -257,9 +257,9 @@ def test_log_lists_versions_with_times_and_snapshots(command: CommandRunner, fil
     command("bucket", "create", "a8")
     old = command("put", file, "a8:x", "--json").json()
     for name in ("one", "two"):
-        command("snapshot", "create", "a8", name)
+        command("snapshot", "create", f"a8@{name}")
     command("rm", "a8:x")
-    taken = command("snapshot", "create", "a8", "three", "--json").json()["created"]
+    taken = command("snapshot", "create", "a8@three", "--json").json()["created"]
     file.write_bytes(b"now")
     new = command("put", file, "a8:x", "--json").json()
     assert cells(command("log", "a8:x").out) == [
@@ -304,10 +304,10 @@ def test_devices_are_listed_and_described(command: CommandRunner, file: Path) ->
     assert command("block", "write", "v1", file, "--offset", "1M", "--json").json() == {
         "name": "v1", "offset": MiB, "bytes": 2_000,
     }  # fmt: skip
-    created = command("block", "snapshot", "create", "v1", "one", "--json").json()
+    created = command("block", "snapshot", "create", "v1@one", "--json").json()
     assert (created["device"], created["name"], created["size_bytes"]) == ("v1", "one", 6 * MiB)
     assert mentions(command("block", "resize", "v1", "8M").out, "v1", "8.0 MiB")
-    assert mentions(command("block", "snapshot", "create", "v1", "two").out, "v1@two")
+    assert mentions(command("block", "snapshot", "create", "v1@two").out, "v1@two")
     command("snapshot", "clone", "v1@one", "v3")
     listed = cells(command("block", "list").out)
     assert listed[0] == ["DEVICE", "SIZE", "POLICY", "CLONE OF"]
@@ -327,8 +327,8 @@ def test_devices_are_listed_and_described(command: CommandRunner, file: Path) ->
     assert result["snapshots"] == ["one", "two"]
     output = dict(line for line in cells(command("block", "show", "v1").out) if len(line) == 2)
     assert (output["size"], output["snapshots"]) == ("8.0 MiB", "one, two")
-    assert mentions(command("block", "snapshot", "together", "both", "v1", "v3").out, "v1@both", "v3@both")
-    assert mentions(command("block", "snapshot", "delete", "v1", "both", "--yes").out, "v1@both")
+    assert mentions(command("block", "snapshot", "together", "v1@both", "v3@both").out, "v1@both", "v3@both")
+    assert mentions(command("block", "snapshot", "delete", "v1@both", "--yes").out, "v1@both")
     assert [entry[0] for entry in cells(command("block", "snapshot", "list", "v3").out)[1:]] == ["both"]
 
 
@@ -336,14 +336,14 @@ def test_block_diff_lists_changed_ranges(command: CommandRunner, file: Path) -> 
     command("block", "create", "v4", "64K")
     file.write_bytes(b"x" * 12 * KiB)
     command("block", "write", "v4", file)
-    command("block", "snapshot", "create", "v4", "one")
+    command("block", "snapshot", "create", "v4@one")
     command("block", "write", "v4", file, "--offset", "16K")
     assert mentions(
         command("block", "discard", "v4", "--offset", "0", "--length", "8K", "--yes").out,
         "8.0 KiB",
         "v4",
     )
-    command("block", "snapshot", "create", "v4", "two")
+    command("block", "snapshot", "create", "v4@two")
     command("block", "discard", "v4", "--offset", "8K", "--length", "4K", "--yes")
     expected = [["zeroed", "0", "8,192"], ["written", "16,384", "12,288"]]
     *lines, total = command("block", "diff", "v4@one", "v4@two").out.splitlines()
@@ -395,7 +395,7 @@ def test_device_snapshot_keeps_size_after_resize(command: CommandRunner, tmp_pat
     command("block", "create", "v18", str(2 * MiB))
     (tmp_path / "in").write_bytes(LARGE[: 2 * MiB])
     command("block", "write", "v18", tmp_path / "in")
-    command("block", "snapshot", "create", "v18", "before")
+    command("block", "snapshot", "create", "v18@before")
     command("block", "resize", "v18", str(MiB), "--yes")
     command("block", "read", "v18@before", tmp_path / "out")
     assert (tmp_path / "out").read_bytes() == LARGE[: 2 * MiB]

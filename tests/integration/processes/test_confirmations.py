@@ -24,8 +24,8 @@ PROMPTS = {
     "rm -r b:d": r"\b2 objects .*'b:d'",
     "rm -r b:": r"\b4 objects .*'b:'",
     "bucket delete b": "bucket 'b'.* objects.* snapshots",
-    "snapshot delete b one": r"snapshot b@one\b.* 2 B",
-    "snapshot delete b one two": r"snapshots b@one, b@two\b.* 2 B",
+    "snapshot delete b@one": r"snapshot b@one\b.* 2 B",
+    "snapshot delete b@one b@two": r"snapshots b@one, b@two\b.* 2 B",
     "snapshot rollback b@one": r"@one\D+1\D+1\D+1\D.*bucket '?b\b",
     "restore -r b: --at one": r"@one\D+1\D+1\D+1\D",
     "restore b:changed --at one": r"@one\D+0\D+1\D+0\D",
@@ -36,7 +36,7 @@ PROMPTS = {
     "block delete v": "block device 'v'.* snapshots",
     "block discard v --offset 1K --length 2K": r"2\.0 KiB .*'v'.* 1,024",
     "block resize v 4K": r"'v'.* 8\.0 KiB .* 4\.0 KiB.* write",
-    "block snapshot delete v one": r"snapshot v@one\b",
+    "block snapshot delete v@one": r"snapshot v@one\b",
 }
 """Each command line, and a pattern for the names and numbers that its question must contain."""
 
@@ -114,10 +114,10 @@ def test_destructive_command_requires_confirmation(
 
 
 def test_yes_does_not_override_holds(command: CommandRunner, store: blockstore.Store, files: Path) -> None:
-    command("snapshot", "hold", "b", "one")
+    command("snapshot", "hold", "b@one")
     before = everything(store, files)
     command("bucket", "delete", "b", "--yes", code=65)
-    command("snapshot", "delete", "b", "two", "one", "--yes", code=65)
+    command("snapshot", "delete", "b@two", "b@one", "--yes", code=65)
     assert everything(store, files) == before
     command("bucket", "delete", "b", "--yes", "--even-held")
     assert [view.name for view in store.buckets()] == ["c"]
@@ -182,9 +182,9 @@ rm b:changed
 rm -r b:d --yes
 restore b:changed --at one --yes
 restore -r b: --at one --yes
-snapshot create b three
-snapshot delete b one --yes
-snapshot hold b one
+snapshot create b@three
+snapshot delete b@one --yes
+snapshot hold b@one
 snapshot rollback b@one --yes
 snapshot clone b@one n
 bucket create n
@@ -194,8 +194,8 @@ block write v {files}/new
 block discard v --offset 0 --length 1K --yes
 block resize v 16K
 block delete v --yes
-block snapshot create v two
-block snapshot delete v one --yes
+block snapshot create v@two
+block snapshot delete v@one --yes
 """.strip().splitlines()
 
 

@@ -58,10 +58,10 @@ LINES: list[tuple[str, set[str]]] = [
         "backup prune {file}.d --keep last=1 --yes",
         {"dropped", "deleted", "marked_bytes", "freed_bytes", "retained_bytes"},
     ),
-    ("snapshot create b one", {"bucket", "name", "sequence", "created", "held"}),
+    ("snapshot create b@one", {"bucket", "name", "sequence", "created", "held"}),
     ("snapshot list b", {"bucket", "snapshots"}),
-    ("snapshot hold b one", {"bucket", "name", "held"}),
-    ("snapshot release b one", {"bucket", "name", "held"}),
+    ("snapshot hold b@one", {"bucket", "name", "held"}),
+    ("snapshot release b@one", {"bucket", "name", "held"}),
     ("snapshot diff b@one", {"added", "changed", "removed"}),
     ("snapshot clone b@one c", {"name", "kind", "policy", "clone_of"}),
     ("rm b:x", {"deleted"}),
@@ -70,7 +70,7 @@ LINES: list[tuple[str, set[str]]] = [
     ("restore b:x --at one --yes", {*RESTORED, "undo"}),
     ("restore b:x --at one --yes", RESTORED),
     ("snapshot rollback b@one --yes", RESTORED),
-    ("snapshot delete b one --yes", {"bucket", "deleted", "freed_bytes_max"}),
+    ("snapshot delete b@one --yes", {"bucket", "deleted", "freed_bytes_max"}),
     ("bucket set-policy b replicated(1)", {"name", "policy"}),
     ("bucket flatten b", {"name", "clone_of"}),
     ("bucket list", {"buckets"}),
@@ -80,11 +80,11 @@ LINES: list[tuple[str, set[str]]] = [
     ("block discard v --offset 0 --length 4K --yes", {"name", "offset", "bytes"}),
     ("block resize v 2M", {"name", "size_bytes"}),
     ("block read v {file}", {"name", "file", "bytes"}),
-    ("block snapshot create v one", {"device", *SNAPSHOT}),
+    ("block snapshot create v@one", {"device", *SNAPSHOT}),
     ("block snapshot list v", {"device", "snapshots"}),
-    ("block snapshot together two v", {"snapshots"}),
+    ("block snapshot together v@two", {"snapshots"}),
     ("block diff v@one", {"written_bytes", "zeroed_bytes"}),
-    ("block snapshot delete v one --yes", {"device", "deleted"}),
+    ("block snapshot delete v@one --yes", {"device", "deleted"}),
     ("block list", {"devices"}),
     ("block set-policy v replicated(1)", {"name", "policy"}),
     ("block flatten v", {"name", "clone_of"}),
@@ -122,7 +122,7 @@ def test_list_entries_have_their_fields(command: CommandRunner, store: blockstor
     assert set(first("snapshot list b", "snapshots")) == {"name", "sequence", "created", "held", "only_bytes"}
     assert set(first("block list", "devices")) == {"name", "size_bytes", "policy", "clone_of"}
     assert set(first("block snapshot list v", "snapshots")) == SNAPSHOT
-    assert set(first("block snapshot together two v", "snapshots")) == {"device", *SNAPSHOT}
+    assert set(first("block snapshot together v@two", "snapshots")) == {"device", *SNAPSHOT}
     assert set(first("log b:x", "versions")) == {
         "object", "current", "snapshots", "first_snapshot", "last_snapshot", "first_taken",
     }  # fmt: skip

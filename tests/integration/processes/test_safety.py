@@ -66,7 +66,7 @@ def test_last_copy_is_reported_and_protected(cluster, capsys):
 
         cluster.nodes[node - 1].kill()
         wait_until(lambda: "cannot be read" in store.status().sentence)
-        assert "LOST" in run(0, "remove", "--plan")
+        assert "LOST" in run(0, "remove", "--dry-run")
         with pytest.raises(LastCopy, match="'b'"):
             store.remove_node(node)
         assert main.run(["node", "remove", str(node), "--yes", "--wait", *store_options]) == 65

@@ -116,7 +116,7 @@ def test_every_refusal_exits_with_77(command, configured, admin, tmp_path, volum
     lines = """
         cluster scrub; credential list; credential revoke admin --yes; node set-class 1 hdd;
         limit set a --bytes 1G; bucket create quiet-a; bucket delete imagenet --yes; rm imagenet:big --yes;
-        snapshot create imagenet x; cluster mute node-down --for 1h; bucket set-quota imagenet --bytes 1G;
+        snapshot create imagenet@x; cluster mute node-down --for 1h; bucket set-quota imagenet --bytes 1G;
         node move 1 --zone a
     """
     if volumes:

@@ -30,7 +30,7 @@ def test_directory_is_copied_in_and_recovered_from_a_snapshot(command: CommandRu
     command("fs", "create", "home")
     assert command("fs", "cp", local_path, "home:/in", "--json").json() == {"names": 3, "bytes": 10}
     assert command("fs", "cat", "home:/in/link/a b.txt").out == "hello\n"
-    command("fs", "snapshot", "create", "home", "monday")
+    command("fs", "snapshot", "create", "home@monday")
     assert " -r " in command("fs", "rm", "home:/in", code=64).err
     assert "--yes" in command("fs", "rm", "-r", "home:/in", code=64).err
     command("fs", "rm", "-r", "home:/in", "--yes")
@@ -53,7 +53,7 @@ def test_directory_is_copied_in_and_recovered_from_a_snapshot(command: CommandRu
     assert "already" in command("fs", "mv", "home:/a", "home:/c", code=73).err
     assert [line.split()[-1] for line in command("fs", "ls", "home:/").out.splitlines()] == ["a", "c"]
     assert command("fs", "show", "home", "--json").json()["snapshots"] == ["monday"]
-    command("fs", "snapshot", "delete", "home", "monday", "--yes")
+    command("fs", "snapshot", "delete", "home@monday", "--yes")
     assert "--yes" in command("fs", "delete", "home", code=64).err
     command("fs", "delete", "home", "--yes")
     assert command("fs", "list", "--json").json() == {"trees": []}
@@ -144,7 +144,7 @@ def test_diff_and_rollback(command: CommandRunner, tmp_path: Path) -> None:
         (tmp_path / name).write_text(name)
     command("fs", "mkdir", "house:/docs")
     command("fs", "cp", tmp_path / "a", "house:/docs")
-    command("fs", "snapshot", "create", "house", "monday")
+    command("fs", "snapshot", "create", "house@monday")
     assert set(command("fs", "diff", "house@monday", "--json").json().values()) == {0}
     command("fs", "cp", tmp_path / "b", "house:/docs")
     command("fs", "mv", "house:/docs/a", "house:/c")
@@ -178,7 +178,7 @@ def test_restore_with_replace_can_be_undone(command: CommandRunner, tmp_path: Pa
     for content in ("then", "now"):
         (tmp_path / "a").write_text(content)
         command("fs", "cp", tmp_path / "a", "over:/a")
-        command("fs", "snapshot", "create", "over", content)
+        command("fs", "snapshot", "create", f"over@{content}")
     assert "--replace" in command("fs", "restore", "over@then:/a", code=73).err
     assert "--yes" in command("fs", "restore", "--replace", "over@then:/a", code=64).err
     undo = command("fs", "restore", "--replace", "over@then:/a", "--yes", "--json").json()["undo"]
@@ -214,7 +214,7 @@ def test_object_commands_work_on_trees(command: CommandRunner, tmp_path: Path) -
     assert command("ls", "photos:/").out.strip() == "/a.txt"
     assert command("ls", "-l", "hall:/").out.startswith("-rw")
     assert command("du", "-s", "hall:/", "--json").json() == {"name": "hall:/", "names": 1, "bytes": 5}
-    command("fs", "snapshot", "create", "hall", "monday")
+    command("fs", "snapshot", "create", "hall@monday")
     command("mv", "hall:/a.txt", "hall:/b.txt")
     command("rm", "hall:/b.txt")
     assert "@monday" in command("log", "hall:/a.txt").out

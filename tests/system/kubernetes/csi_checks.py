@@ -108,7 +108,7 @@ class SharingChecks:
         assert shell(self.first, "cat /volume/reply") == DATA[::-1]
 
     def check_a_third_node_reads_a_snapshot(self):
-        blockstore("fs", "snapshot", "create", "shared", "v1")
+        blockstore("fs", "snapshot", "create", "shared@v1")
         shell(self.first, "echo changed >/volume/folder/file; rm /volume/reply")
         bind_claim("version-1", "shared@v1", "ReadOnlyMany")
         self.third = start_pod("third", NODES[2], "version-1")
@@ -159,7 +159,7 @@ class RestartChecks:
         bind_claim("busy", "busy")
         creator = WorkloadPod("creator", NODES[0], "busy", "create", "/volume/input")
         creator.wait_for_success()
-        blockstore("fs", "snapshot", "create", "busy", "v1")
+        blockstore("fs", "snapshot", "create", "busy@v1")
         bind_claim("busy-version-1", "busy@v1", "ReadOnlyMany")
         self.writers = [
             WorkloadPod(f"writer-on-{node}", node, "busy", "write", f"/volume/writer-on-{node}")

@@ -163,7 +163,7 @@ def test_served_embedded_store_stays_usable_by_other_processes(home, tmp_path):
     with S3GatewayProcess(served) as gateway:
         client = Boto3(gateway.server, home)
         client.send(here, "first/f")
-        served.command("snapshot", "create", "first", "then")
+        served.command("snapshot", "create", "first@then")
         gateway.restart()
         client.fetch("first/.snapshots/then/f", tmp_path / "back")
     assert contents(tmp_path / "back") == contents(here)

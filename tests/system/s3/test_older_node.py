@@ -76,7 +76,7 @@ def test_only_multipart_uploads_wait_for_last_node_upgrade(home, tmp_path):
 
             client = Boto3(gateway.server, home)
             client.send(here, "bucket-0/f")
-            served.command("snapshot", "create", "bucket-0", "then")
+            served.command("snapshot", "create", "bucket-0@then")
             client.fetch("bucket-0/.snapshots/then/f", tmp_path / "back")
             assert contents(tmp_path / "back") == contents(here)
 

@@ -14,7 +14,7 @@ from blockstore.runtime.object_store import DirectoryStore
 from blockstore_cli.backup import schedule
 from tests.unit.cli.scripted_store import ScriptedCommands, ScriptedStore
 
-SCHEDULE = "--store tcp://here:7440 backup schedule s3://vault/ours daily=3 --zone UTC"
+SCHEDULE = "--store tcp://here:7440 backup schedule s3://vault/ours daily=3 --time-zone UTC"
 PERMANENT_CREDENTIALS = {"AWS_ACCESS_KEY_ID": "AKIA1", "AWS_SECRET_ACCESS_KEY": "s"}
 
 

@@ -19,10 +19,10 @@ def test_committed_page_is_current() -> None:
     assert committed == GENERATOR["render_page"](), "Run `python docs/generate_commands.py`."
 
 
-def test_page_omits_hidden_aliases() -> None:
+def test_page_omits_hidden_options() -> None:
     page = GENERATOR["render_page"]()
     assert "`--web HOST:PORT`" in page
-    assert "--pages" not in page
+    assert "--watched" not in page
 
 
 def test_every_command_and_visible_option_has_help() -> None:

@@ -110,9 +110,9 @@ def test_missing_or_held_snapshot_is_reported_before_prompt(
     store = ScriptedStore(block_device=ResultSequence(volume), bucket=ResultSequence(volume))
     say = ScriptedCommands(monkeypatch, capsys)
     say.to(store)
-    say("block snapshot delete v two", code=66)
+    say("block snapshot delete v@two", code=66)
     assert "snapshot 'two' of block device 'v'" in say.err
-    say("snapshot delete b one two", code=66)
+    say("snapshot delete b@one b@two", code=66)
     assert "snapshot 'two' of bucket 'b'" in say.err
-    say("snapshot delete b one held", code=65)
+    say("snapshot delete b@one b@held", code=65)
     assert "Snapshot 'held' of bucket 'b'" in say.err

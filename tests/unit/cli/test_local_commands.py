@@ -141,7 +141,7 @@ def test_recover_prints_plan_and_prompts(say: ScriptedCommands, monkeypatch: pyt
     monkeypatch.setattr(recover, "recover_control", recover_control)
     looked = (([Path("n2"), Path("n1")], [Path("a.found")]), {})
     line = "cluster recover n2 n1 --from a.found"
-    printed = say(f"{line} --plan")
+    printed = say(f"{line} --dry-run")
     assert re.search(r"\nknown +There are 3 nodes\.\nunknown +Who led\.", printed)
     assert "blockstore node start" not in printed
     say(line, code=64)
@@ -162,8 +162,8 @@ def test_recover_with_objections_requires_confirmation(
 ) -> None:
     calls: list[Any] = []
     monkeypatch.setattr(recover, "recover_control", recorded(calls, planned("Control is not lost.")))
-    assert ":\n  Control is not lost.\n" in say("cluster recover n --plan")
-    assert say.json("cluster recover n --plan")["objections"] == ["Control is not lost."]
+    assert ":\n  Control is not lost.\n" in say("cluster recover n --dry-run")
+    assert say.json("cluster recover n --dry-run")["objections"] == ["Control is not lost."]
     say("cluster recover n", code=64)
     assert re.search(r"warnings.*--yes", say.err)
     assert not any(options for _, options in calls)

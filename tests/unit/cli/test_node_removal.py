@@ -49,11 +49,11 @@ def test_a_plan_changes_nothing(say: ScriptedCommands, line: str, planned: tuple
     action, successor = str(planned[0]), 7 if "7" in line else 0
     store = ScriptedStore(plan_node=ResultSequence(plan(action, successor)))
     say.to(store)
-    moved, safety, command = say(f"node {line} --plan").splitlines()
+    moved, safety, command = say(f"node {line} --dry-run").splitlines()
     assert re.search(r"5\.0 GiB .*node 3 .* 4 .* 10 min", moved)
     assert safety == "It stays safe."
     assert command.endswith(f" blockstore plan apply {action}-3-1f2e")
-    assert say.json(f"node {line} --plan") == facts(action, **{"with": successor})
+    assert say.json(f"node {line} --dry-run") == facts(action, **{"with": successor})
     assert store.asked == [("plan_node", *planned)] * 2
 
 
@@ -62,7 +62,7 @@ def test_a_plan_changes_nothing(say: ScriptedCommands, line: str, planned: tuple
 )
 def test_duration_is_shown_in_minutes_or_hours(say: ScriptedCommands, seconds: float, text: str) -> None:
     say.to(ScriptedStore(plan_node=ResultSequence(plan("drain", seconds=seconds))))
-    assert f" {text}." in say("node drain 3 --plan")
+    assert f" {text}." in say("node drain 3 --dry-run")
 
 
 def test_drain_runs_in_background_without_prompt(say: ScriptedCommands) -> None:
@@ -105,9 +105,9 @@ def test_prompt_lists_data_that_would_be_lost(say: ScriptedCommands) -> None:
 
 def test_affected_backups_are_listed_before_removal(say: ScriptedCommands) -> None:
     say.to(ScriptedStore(plan_node=ResultSequence(replace(plan("remove"), backups=("/mnt/a", "s3://b")))))
-    printed = say("node remove 3 --plan").splitlines()[2]
+    printed = say("node remove 3 --dry-run").splitlines()[2]
     assert re.search(r"/mnt/a, s3://b.*`blockstore backup schedule`", printed)
-    assert say.json("node remove 3 --plan")["backups"] == ["/mnt/a", "s3://b"]
+    assert say.json("node remove 3 --dry-run")["backups"] == ["/mnt/a", "s3://b"]
     say("node remove 3", code=64)
     assert say.err.startswith(printed)
 
