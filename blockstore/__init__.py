@@ -20,7 +20,6 @@ import importlib
 import sys
 from typing import TYPE_CHECKING
 
-from blockstore.compat import install_finder as _install_finder
 from blockstore.version import RELEASE as _RELEASE
 
 if TYPE_CHECKING:
@@ -117,8 +116,6 @@ if sys.platform == "win32":
     )
 
 __version__: str = _RELEASE
-
-_install_finder()
 
 _EXPORT_MODULES = {
     "aio": "blockstore.aio",

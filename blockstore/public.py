@@ -1,6 +1,6 @@
 """Gives public classes and functions the `__module__` under which programs import them, as trio does.
 
-Reprs, tracebacks and new pickles then name the public module, which never moves.
+Reprs, tracebacks and pickles then name the public module, which never moves.
 """
 
 from __future__ import annotations

@@ -13,7 +13,6 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from blockstore.api.bridge import Bridge
-from blockstore.api.store import Store as AsyncStore
 from blockstore.api.store_methods.base import KIND
 from blockstore.api.volumes.blocking_volume import documented_by
 from blockstore.arguments.boundary import check_methods, checked_elsewhere
@@ -25,7 +24,7 @@ from blockstore.client.timeouts import TimeLimit
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError
 from blockstore.hidden_names import HidesNames
-from blockstore.ids import BY_NAME, VolumeId
+from blockstore.ids import VolumeId
 from blockstore.models.bucket import CommonPrefix, ObjectInfo, info_of, missing_object
 from blockstore.models.object_history import VersionId
 from blockstore.objects import reading as async_reading
@@ -46,8 +45,6 @@ T = TypeVar("T")
 class BlockingReadMethods(HidesNames):
     """The read methods that buckets and snapshots share."""
 
-    _volume = BY_NAME  # Pickles from release 0.1.0 lack the ID, so it is looked up on first use.
-
     def __init__(self, bridge: Bridge, bucket: str, volume: VolumeId, at: int) -> None:
         self._bridge = bridge
         self._bucket = bucket
@@ -56,18 +53,7 @@ class BlockingReadMethods(HidesNames):
 
     def _run_in_session(self, work: Callable[[VolumeSession], Coroutine[Any, Any, T]]) -> T:
         """Run `work` with the bucket's volume session and block until it returns."""
-
-        async def run_in_session(store: AsyncStore) -> T:
-            """Resolve the volume ID if it is unknown, then run `work` with the volume's session."""
-            if not self._volume:
-                self._volume = await self._find_volume(store)
-            return await work(store._session(self._bucket, KIND, self._volume))
-
-        return self._bridge.run(run_in_session)
-
-    async def _find_volume(self, store: AsyncStore) -> VolumeId:
-        """Look up the bucket by name and return its volume ID."""
-        return (await store.bucket(self._bucket)).view.volume
+        return self._bridge.run(lambda store: work(store._session(self._bucket, KIND, self._volume)))
 
     def _versions(self, session: VolumeSession) -> VersionSource:
         """Return the source of object versions, which by default is the session itself."""

@@ -738,8 +738,6 @@ class FileTree(QuotaVolume["FileTree"]):
         ignore_deleted: bool = False,
         on_checked: OnChecked = ignore_progress,
         timeout: TimeLimit = OPERATION_SECONDS,
-        mend: bool = False,
-        nobody_writes: bool = False,
     ) -> tuple[list[str], int]:
         """Check the consistency of the file tree, like `fsck`.
 
@@ -753,8 +751,6 @@ class FileTree(QuotaVolume["FileTree"]):
                 their space is reclaimed when they are closed, or after a week if their client has died.
             on_checked: A progress callback that receives a count of checked records.
             timeout: The time limit in seconds for every 1,000 entries.
-            mend: An older name for `repair`.
-            nobody_writes: An older name for `offline`.
 
         Returns:
             A list with a description of each problem, and the number of problems that were repaired.
@@ -762,8 +758,8 @@ class FileTree(QuotaVolume["FileTree"]):
         return await check_and_repair(
             self._context,
             timeout,
-            repair=repair or mend,
-            offline=offline or nobody_writes,
+            repair=repair,
+            offline=offline,
             ignore_deleted=ignore_deleted,
             on_checked=on_checked,
         )

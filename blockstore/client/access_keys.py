@@ -31,7 +31,6 @@ from blockstore.codec.wire.general_messages import Request, check_fields, check_
 from blockstore.errors import BlockStoreError, DeadlineExceeded, InvalidRequest, NotFound, Unavailable
 from blockstore.public import public
 from blockstore.runtime.interfaces import Address
-from blockstore.runtime.pickle_defaults import fill_missing_pickle_fields
 from blockstore.text_file import decode_text_file
 
 A = TypeVar("A")
@@ -40,7 +39,6 @@ SECRET_FILE_BYTES_MAX = 4_096
 
 
 @public("blockstore")
-@fill_missing_pickle_fields
 @dataclass(frozen=True, slots=True)
 class AccessKey:
     """An access key for S3 clients.

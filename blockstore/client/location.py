@@ -18,7 +18,6 @@ from pathlib import Path
 from blockstore.errors import InvalidRequest
 from blockstore.runtime.interfaces import Address, host_port
 from blockstore.runtime.machine.fork_safety import no_forks_in_imports
-from blockstore.runtime.pickle_defaults import fill_missing_pickle_fields
 
 DEFAULT_PORT = 7440
 VARIABLES = (
@@ -36,7 +35,6 @@ _KUBERNETES_VARIABLES = re.compile(r"BLOCKSTORE_(SERVICE|PORT)(_|$)")
 PathLike = str | os.PathLike[str]
 
 
-@fill_missing_pickle_fields
 @dataclass(frozen=True, slots=True)
 class EmbeddedLocation:
     """The location of an embedded store, with one directory per disk."""
@@ -54,7 +52,6 @@ class EmbeddedLocation:
         return ["--store", str(self.paths[0].resolve())]
 
 
-@fill_missing_pickle_fields
 @dataclass(frozen=True, slots=True)
 class ClusterLocation:
     """The location of a cluster, given as seed nodes. Without credentials, the cluster must not use TLS."""

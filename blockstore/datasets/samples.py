@@ -48,8 +48,6 @@ class Samples:
         position: The index of the next batch. Pass it as `start` to resume the epoch later.
     """
 
-    _n_threads = PREFETCH_MAX  # Pickles from earlier releases lack this attribute.
-
     def __init__(
         self,
         names: Sequence[str],

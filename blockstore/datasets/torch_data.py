@@ -42,7 +42,7 @@ class SampleSource(Protocol):
 
 
 class _SampleAttributes:
-    """The attributes of both kinds of datasets. Pickles from earlier releases use the defaults."""
+    """The attributes of both kinds of datasets."""
 
     class_to_idx: dict[str, int] | None = None
     _source: SampleSource | None = None
@@ -121,7 +121,7 @@ class SampleStream(_SampleAttributes, IterableDataset):  # type: ignore[misc]  #
         one worker's `Part` at the read `start`.
         """
         self._identity, self._n, self._begin, self._equal = identity, n, begin, equal
-        self._place = place  # The rank and world size, if passed explicitly. Pickles hold this name.
+        self._place = place  # The rank and world size, if passed explicitly.
         # The values detected by the process that pickled this.
         self._inherited: RankAndWorldSize | None = None
         self._owner, self._now = process_id(), _EpochProgress()
@@ -450,9 +450,8 @@ def _shared_int_property(index: int) -> Any:
 class _EpochProgress:
     """The epoch progress of a process and its workers, in shared memory that survives fork and spawn."""
 
-    def __init__(self, numbers: Sequence[int] = ()) -> None:
-        padded = [*numbers, *[0] * (6 - len(numbers))]  # Pickles from earlier releases have five numbers.
-        self.numbers = torch.tensor(padded, dtype=torch.int64).share_memory_()
+    def __init__(self, numbers: Sequence[int] = (0,) * 6) -> None:
+        self.numbers = torch.tensor(numbers, dtype=torch.int64).share_memory_()
 
     epoch = _shared_int_property(0)
     # The tracked number of samples that all processes have consumed in this epoch.

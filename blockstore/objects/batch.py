@@ -44,8 +44,6 @@ class BatchChanges(HidesNames):
 
     _hidden_names = frozenset({"changes"})
 
-    _n_bytes = 0  # Batches pickled by release 0.1.0 lack this attribute.
-
     def __init__(self) -> None:
         self.changes: dict[str, _Change] = {}
         self._n_bytes = 0

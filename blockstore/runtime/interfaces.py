@@ -19,7 +19,6 @@ from blockstore.errors import BlockStoreError, InvalidRequest
 from blockstore.ids import NodeId
 from blockstore.runtime.deadlines import CallDeadline
 from blockstore.runtime.disk_latency import LatencySamples
-from blockstore.runtime.pickle_defaults import fill_missing_pickle_fields
 
 T = TypeVar("T")
 
@@ -50,7 +49,6 @@ EMBEDDED = "embedded"
 """The host name of an embedded node, which is reachable only from its own machine."""
 
 
-@fill_missing_pickle_fields
 @dataclass(frozen=True, slots=True)
 class Address:
     """A peer's network address and, if known, the identity of the node expected there.
@@ -78,8 +76,6 @@ class Address:
     def endpoint(self) -> tuple[str, int]:
         """The host and port, without the node's identity."""
         return self.host, self.port
-
-    place = endpoint  # The released name.
 
     @property
     def meant(self) -> str:

@@ -19,7 +19,6 @@ from blockstore.admin.diagnosis import DiagnosticFinding
 from blockstore.backup.job import BackupJob
 from blockstore.backup.key_slots import KeySlot
 from blockstore.codec.files.backup_file import PruneMark, SuccessorCluster, VersionRecord, VersionSet
-from blockstore.compat import RELEASED_NAMES
 from blockstore.control.state.views import AddressOverride
 from blockstore.daemon.setup.node_directory import DiskLocation, NodeEndpoint, NodeFile
 from blockstore.placement.assumptions import Assumptions
@@ -101,8 +100,3 @@ def test_modules_run_with_python_m(name: str) -> None:
 def test_entry_points(entry_point: str) -> None:
     module, name = entry_point.split(":")
     assert callable(getattr(importlib.import_module(module), name))
-
-
-def test_compatibility_table_keeps_every_released_name() -> None:
-    for key, names in STORED["pickled"].items():
-        assert set(names) <= RELEASED_NAMES[key].keys(), key

@@ -13,11 +13,9 @@ from blockstore.codec.feature_level import LEVEL_WITH_VOLUME_SETTINGS
 from blockstore.codec.messages import QUOTA_SETTING, FetchUsage
 from blockstore.config import OPERATION_SECONDS
 from blockstore.public import public
-from blockstore.runtime.pickle_defaults import fill_missing_pickle_fields
 
 
 @public("blockstore")
-@fill_missing_pickle_fields
 @dataclass(frozen=True, slots=True)
 class VolumeUsage:
     """The current usage of a bucket or file tree, and its quota.

@@ -57,7 +57,7 @@ class ReadFile(io.BufferedReader):
 def _reopen(fs: FileOwner, path: str, block_size: int | None, details: Info, position: int) -> ReadFile:
     """Reopen a pickled file at `position`, failing if it has been replaced."""
     file = fs.open(path, "rb", block_size=block_size, version_id=details.get("VersionId"))
-    if any(file.details.get(key) != value for key, value in details.items()):  # older pickles have fewer keys
+    if file.details != details:
         file.close()
         raise PreconditionFailed(f"Cannot reopen the pickled file {path} because it has been replaced.")
     file.seek(position)

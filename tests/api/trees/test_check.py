@@ -66,11 +66,11 @@ def test_inconsistencies_are_reported_and_repaired(tree) -> None:
         lambda change: change.put(orphan_key(78), Inode(78, 0o100644)),
         lambda change: change.put(inode_key(79), Inode(79, 0o100644)),
     )
-    problems, n_repaired = tree.check(mend=True)
+    problems, n_repaired = tree.check(repair=True)
     assert (len(problems), n_repaired) == (5, 2)
     assert any(re.search(rf"\b{folder}\D+1\D+4\b", problem) for problem in problems)
     assert len(tree.check()[0]) == 3
-    assert tree.check(mend=True, nobody_writes=True)[1] == 3
+    assert tree.check(repair=True, offline=True)[1] == 3
     assert tree.check() == ([], 0)
     tree.unlink("/a/f")
     tree.rmdir("/a")
@@ -133,7 +133,7 @@ def test_repair_keeps_data_that_an_orphan_shares_with_a_file(tree) -> None:
 def test_repair_keeps_replaced_large_file(tree) -> None:
     tree.write("/f", b"1" * 3 * MIB)
     tree.write("/f", b"2" * 3 * MIB)
-    result = tree.check(mend=True, nobody_writes=True)
+    result = tree.check(repair=True, offline=True)
     assert tree.read("/f") == b"2" * 3 * MIB
     assert result == ([], 0)
 
@@ -151,8 +151,8 @@ def test_offline_repair_removes_temporary_files(tree) -> None:
         tree.restore("/docs", "s", "/docs/again", die)
     tree.write("/docs/deep/.blockstore-0123456789abcdef", b"x" * 2 * MIB)
     assert len(tree.listdir("/docs")) == 4
-    assert (len(tree.check(mend=True)[0]), tree.check(mend=True)[1]) == (2, 0)
-    assert tree.check(mend=True, nobody_writes=True)[1] == 2
+    assert (len(tree.check(repair=True)[0]), tree.check(repair=True)[1]) == (2, 0)
+    assert tree.check(repair=True, offline=True)[1] == 2
     assert tree.check() == ([], 0)
     assert [tree.listdir("/docs"), tree.listdir("/docs/deep")] == [[".blockstore-notes", "a", "deep"], ["b"]]
 

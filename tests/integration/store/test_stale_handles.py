@@ -234,20 +234,3 @@ def test_pickled_handle_does_not_read_the_new_bucket(connected: blockstore.Store
         for call in (partial(snapshot.get, "a"), partial(bucket.get, "a"), partial(next, samples)):
             with pytest.raises(NotFound, match=GONE):
                 call()
-
-
-def test_pickle_of_release_0_1_is_bound_on_first_use(connected: blockstore.Store, name: str) -> None:
-    """That release identified a bucket only by name."""
-    snapshot = fill(connected, name, b"cat")
-    samples = snapshot.samples(prefetch=0)
-    del snapshot.__dict__["_volume"]
-    sent = pickle.dumps((snapshot, samples))
-    with received(sent) as (old, samples):
-        assert "_volume" not in old.__dict__
-        assert (old.get("a"), dict(next(samples))) == (b"cat", {"a": b"cat"})
-        connected.delete_bucket(name)
-        fill(connected, name, b"dog")
-        with pytest.raises(NotFound, match=GONE):
-            old.get("a")
-    with received(sent) as (old, _), pytest.raises(NotFound, match="its name"):
-        old.get("a")

@@ -192,7 +192,7 @@ def test_check_reports_missing_and_unreferenced_blocks(tree, rewritten: bytes) -
     with pytest.raises(Corrupt, match=r"\b5 .*MiB 0"):
         tree.read("/f")
     assert tree.read("/f", MIB) == rewritten[MIB:]
-    assert tree.check(mend=True, nobody_writes=True)[1] == 1
+    assert tree.check(repair=True, offline=True)[1] == 1
     assert len(tree.check()[0]) == 1
 
 

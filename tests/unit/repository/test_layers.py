@@ -16,7 +16,7 @@ from tests.support.sources import COMMAND, LIBRARY, assert_no_offenders, outline
 
 LAYERS = (
     "errors", "error_codes", "ids", "config", "version", "metrics", "bounded_cache", "hidden_names",
-    "compat", "public",
+    "public",
     "backoff", "formatting", "arguments", "portability", "text_file",
     "schedules",
     "runtime", "runtime.machine", "runtime.loop", "runtime.disk", "runtime.net", "runtime.http",
@@ -69,7 +69,7 @@ FACADES_NAME = {
     "models",
     "codec",
 }
-FACADES_NAME |= {"compat", "runtime.machine"}
+FACADES_NAME |= {"runtime.machine"}
 
 PURE_MODULES = {
     "admin": "diagnosis",
@@ -219,7 +219,7 @@ def _layer_violations(path: Path) -> Iterator[str]:
 
 def test_only_facades_import_modules_by_name() -> None:
     importers = {show(path) for path in LIBRARY if "import_module(" in path.read_text()}
-    assert importers <= FACADES | {"blockstore/compat.py", "blockstore/runtime/machine/lazy_module.py"}
+    assert importers <= FACADES | {"blockstore/runtime/machine/lazy_module.py"}
 
 
 def test_lazy_modules_are_also_imported_for_type_checkers() -> None:
