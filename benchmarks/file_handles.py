@@ -22,9 +22,11 @@ import trio
 import blockstore
 import blockstore.aio
 from benchmarks.markdown import section, table
+from blockstore.api.internal import context_of
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.models.tree import Inode, entry_key
 from blockstore.models.tree_rules import TreeTransaction
+from blockstore.trees.inode_numbers.allocation import allocate_number
 from blockstore.trees.storage import commit
 from blockstore_cli.dev import wait_until_settled
 from tests.support.mounts.file_handles import get_handle, open_handle
@@ -51,12 +53,12 @@ async def create_files(cluster: LocalCluster, n_files: int) -> None:
             directory = (await tree.stat(paths[0].parent, timeout=TIMEOUT_SECONDS)).st_ino
             change = TreeTransaction()
             for path in paths:
-                ino = await tree.new_number(TIMEOUT_SECONDS)
+                ino = await allocate_number(context_of(tree), TIMEOUT_SECONDS)
                 change.put(
                     entry_key(directory, path.name.encode()), Inode(ino, stat.S_IFREG | 0o644, data=ino)
                 )
             change.touch(directory, time.time_ns(), len(paths))
-            await commit(tree.session, change, TIMEOUT_SECONDS)
+            await commit(context_of(tree).session, change, TIMEOUT_SECONDS)
 
 
 class ExportedMount:

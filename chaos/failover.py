@@ -24,6 +24,7 @@ from pathlib import Path
 import trio
 
 from blockstore import Status, aio
+from blockstore.api.internal import view_of
 from blockstore.errors import BlockStoreError
 from blockstore.ids import MiB, NodeId
 from chaos import network
@@ -130,7 +131,7 @@ class _FailoverCase:
         while True:
             name = f"bucket-{next(self._numbers)}"
             bucket = await self._store.create_bucket(name, policy=policy, timeout=self._timeout)
-            if bucket.view.owner == node:
+            if view_of(bucket).owner == node:
                 return bucket
             await trio.sleep(PAUSE_SECONDS)
 

@@ -1,4 +1,4 @@
-"""A Griffe extension that omits hidden names and documents the derived blocking methods.
+"""A Griffe extension that documents the derived blocking methods.
 
 In the source, a derived method is an assignment, so static analysis finds no signature or docstring. Methods
 and classes that are decorated with `documented_by` also get their docstrings only at run time.
@@ -14,8 +14,6 @@ import re
 from typing import Any
 
 import griffe
-
-from blockstore.hidden_names import hidden_names
 
 
 class PublicInterface(griffe.Extension):
@@ -36,10 +34,8 @@ class PublicInterface(griffe.Extension):
         if runtime_class is None:
             return
         _use_runtime_docstring(cls, runtime_class, loader)
-        for name in hidden_names(runtime_class):
-            cls.members.pop(name, None)
         if cls.name == "Store" and len(cls.bases) > 1:
-            _order_mixin_methods(cls, hidden_names(runtime_class))
+            _order_mixin_methods(cls)
         for name, member in list(cls.members.items()):
             method = inspect.getattr_static(runtime_class, name, None)
             if isinstance(member, griffe.Function):
@@ -81,10 +77,10 @@ def _use_runtime_docstring(
         )
 
 
-def _order_mixin_methods(cls: griffe.Class, hidden: frozenset[str]) -> None:
+def _order_mixin_methods(cls: griffe.Class) -> None:
     """List inherited methods in the order of the base classes. By default, the last base comes first."""
     for base in cls.resolved_bases:
         for name, member in base.members.items():
-            if name not in cls.members and name not in hidden:
+            if name not in cls.members:
                 position = len(cls.members)  # The reference sorts members by line number.
                 cls.set_member(name, griffe.Alias(name, member, lineno=position, inherited=True))

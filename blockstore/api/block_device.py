@@ -44,7 +44,6 @@ from blockstore.devices.reading import (
 from blockstore.devices.rollback import OnRestored, check_nodes, has_changes, roll_back
 from blockstore.devices.writing import DeviceWriter
 from blockstore.errors import InvalidRequest, PreconditionFailed
-from blockstore.hidden_names import HidesNames
 from blockstore.models.block import RangeChange, check_range, check_size
 from blockstore.models.object_history import Restored
 from blockstore.models.write_scheduler import WakeEvent
@@ -54,7 +53,7 @@ from blockstore.runtime.loop.async_compat import new_event
 
 @public("blockstore.aio")
 @check_methods
-class DeviceSnapshot(HidesNames):
+class DeviceSnapshot:
     """A read-only view of a block device at a point in time.
 
     Attributes:
@@ -68,14 +67,12 @@ class DeviceSnapshot(HidesNames):
             snapshots.
     """
 
-    _hidden_names = frozenset({"volume", "record"})
-
     def __init__(self, session: VolumeSession, record: SnapshotRecord, size: int) -> None:
         self._session = session
         self._map = SnapshotMapProvider()
         self.device = session.name
-        self.volume = session.volume
-        self.record = record
+        self._volume = session.volume
+        self._record = record
         self.name = record.name
         self.sequence = record.sequence
         self.created = record.created
@@ -144,15 +141,13 @@ class BlockDevice(VolumeBase[DeviceSnapshot]):
         policy: The storage policy of the device when it was opened.
     """
 
-    _hidden_names = frozenset({"writer"})
-
     def __init__(
         self, session: VolumeSession, view: VolumeView, size: int, writer: DeviceWriterState | None = None
     ) -> None:
         self._session = session
         self._writer = writer
         self._size = size
-        self.view = view
+        self._view = view
 
     async def _as_of(self, record: SnapshotRecord, timeout: TimeLimit) -> DeviceSnapshot:
         """Return a `DeviceSnapshot` for the record, fetching the device's size at that time."""
@@ -172,11 +167,6 @@ class BlockDevice(VolumeBase[DeviceSnapshot]):
     def writable(self) -> bool:
         """Whether the device was opened for writing."""
         return self._writer is not None
-
-    @property
-    def writer(self) -> DeviceWriterState | None:
-        """The write state of this handle, or None if the handle is read-only."""
-        return self._writer
 
     async def read(self, offset: int, length: int, *, timeout: TimeLimit = OPERATION_SECONDS) -> bytes:
         """Read `length` bytes starting at `offset`.
@@ -318,7 +308,7 @@ class BlockDevice(VolumeBase[DeviceSnapshot]):
             PreconditionFailed: An NBD gateway is using the device and `force` is false. Nothing was changed.
                 For a writable handle, this includes a gateway that lost the device to an open for writing.
         """
-        record = (await self.at(snapshot, timeout=timeout)).record
+        record = (await self.at(snapshot, timeout=timeout))._record
         await check_nodes(self._session, timeout)
         if self._writer is None and not force:
             await check_unclaimed(self._session, timeout)
@@ -375,7 +365,7 @@ class BlockDevice(VolumeBase[DeviceSnapshot]):
             NotFound: The snapshot does not exist.
             AlreadyExists: A volume with this name already exists.
         """
-        session = await create_clone(self._session, self.view.kind, snapshot, name, timeout)
+        session = await create_clone(self._session, self._view.kind, snapshot, name, timeout)
         view = await session.fetch_view(timeout)
         return await open_for_writing(session, view, new_wake, timeout)
 

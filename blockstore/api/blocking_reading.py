@@ -23,7 +23,6 @@ from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError
-from blockstore.hidden_names import HidesNames
 from blockstore.ids import VolumeId
 from blockstore.models.bucket import CommonPrefix, ObjectInfo, info_of, missing_object
 from blockstore.models.object_history import VersionId
@@ -42,7 +41,7 @@ T = TypeVar("T")
 
 
 @check_methods
-class BlockingReadMethods(HidesNames):
+class BlockingReadMethods:
     """The read methods that buckets and snapshots share."""
 
     def __init__(self, bridge: Bridge, bucket: str, volume: VolumeId, at: int) -> None:

@@ -157,14 +157,12 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
         policy: The storage policy of the bucket when it was opened.
     """
 
-    _hidden_names = frozenset({"begin_draft", "put_draft", "commit"})
-
     def __init__(
         self, session: VolumeSession, view: VolumeView, offload: Offload, wall: Callable[[], float]
     ) -> None:
         super().__init__(session, 0)
         self._session = session
-        self.view = view
+        self._view = view
         self._offload = offload
         self._wall = wall
 
@@ -361,13 +359,9 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
         """Create the local buffer for an object that is opened for writing."""
         return await write_buffer.begin(self, name, mode, self._offload, timeout)
 
-    begin_draft = _begin_draft
-
     async def _put_draft(self, draft: ObjectWriteBuffer, timeout: TimeLimit) -> ObjectInfo:
         """Store the local buffer as the object when its file is closed."""
         return await write_buffer.put(self, draft, timeout)
-
-    put_draft = _put_draft
 
     async def delete(
         self,
@@ -565,8 +559,6 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
         """Apply the changes of a batch atomically."""
         return await commit(self._session, self._wall, changes, timeout)
 
-    commit = _commit
-
     def diff(
         self,
         since: SnapshotSelector,
@@ -733,7 +725,7 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
             NotFound: The snapshot does not exist.
             AlreadyExists: A volume with this name already exists.
         """
-        session = await create_clone(self._session, self.view.kind, snapshot, name, timeout)
+        session = await create_clone(self._session, self._view.kind, snapshot, name, timeout)
         return Bucket(session, await session.fetch_view(timeout), self._offload, self._wall)
 
     def _precondition_error(self, name: str, expected: int) -> PreconditionFailed:

@@ -33,11 +33,7 @@ from blockstore.trees import file_io, metadata, namespace
 from blockstore.trees.atomic_write import (
     FILE_MODE,
     NewTreeEntry,
-    StagedContent,
-    commit_file,
     create_entries,
-    drop_staged_data,
-    stage_part,
 )
 from blockstore.trees.batch_read import read_many, read_small_files
 from blockstore.trees.check import OnChecked, check_and_repair
@@ -45,12 +41,8 @@ from blockstore.trees.client_state import TreeClientState
 from blockstore.trees.content.versions import upgrade
 from blockstore.trees.context import (
     TreeContext,
-    allocate_number,
-    check_held_locks,
     check_writable,
     resolve_existing,
-    supports_blocks,
-    walk_path,
 )
 from blockstore.trees.diff import TreeChange, changes_below, diff_tree
 from blockstore.trees.file_handle import TreeFile
@@ -59,7 +51,6 @@ from blockstore.trees.locks import UNDO_SECONDS, HeldLock, renew_lock
 from blockstore.trees.metadata import TreeEntry
 from blockstore.trees.namespace import DIRECTORY_MODE
 from blockstore.trees.path_locks import acquire_lock, keep_renewed, release_lock
-from blockstore.trees.path_resolution import WalkResult
 from blockstore.trees.removal import OnRemoved, remove_tree
 from blockstore.trees.rollback import OnRestored, roll_back
 
@@ -81,13 +72,6 @@ class FileTree(QuotaVolume["FileTree"]):
         policy: The storage policy of the file tree when it was opened.
     """
 
-    _hidden_names = frozenset(
-        {
-            "arrive", "new_number", "check_locks", "read_files", "create_many", "may_have_blocks",
-            "put_whole", "store_part", "drop_stored", "session", "who", "moment", "record", "names",
-        }
-    )  # fmt: skip
-
     def __init__(
         self,
         session: VolumeSession,
@@ -96,14 +80,13 @@ class FileTree(QuotaVolume["FileTree"]):
         record: SnapshotRecord | None = None,
         who: PosixUser = SUPERUSER,
     ) -> None:
-        self._session, self.view, self.record = session, view, record
-        self.names = names or TreeClientState()
-        self._context = TreeContext(session, view, self.names, record, who)
+        self._session, self._view, self._record = session, view, record
+        self._context = TreeContext(session, view, names or TreeClientState(), record, who)
 
     @property
     def name(self) -> str:
         """The name of the file tree."""
-        return self.view.name
+        return self._view.name
 
     def _for_user(self, who: PosixUser | None) -> FileTree:
         """Make this new handle show what a mount shows to `who`, if given, and return it."""
@@ -113,7 +96,7 @@ class FileTree(QuotaVolume["FileTree"]):
 
     async def _as_of(self, record: SnapshotRecord, timeout: TimeLimit) -> FileTree:
         """Return a view of this tree at the given snapshot, for the same user."""
-        return type(self)(self._session, self.view, None, record, self._context.who)
+        return type(self)(self._session, self._view, None, record, self._context.who)
 
     # --- Metadata
 
@@ -699,7 +682,7 @@ class FileTree(QuotaVolume["FileTree"]):
             The numbers of added, changed and removed entries, and the name of the safety snapshot.
         """
         check_writable(self._context)
-        record = (await self.at(snapshot, timeout=timeout)).record
+        record = (await self.at(snapshot, timeout=timeout))._record
         assert record is not None
         try:
             return await roll_back(self._session, record, time.time(), on_restored, timeout)
@@ -778,33 +761,7 @@ class FileTree(QuotaVolume["FileTree"]):
         self._context.names.may_have_blocks = True
         return is_new
 
-    # --- Released hidden names, and the methods behind their blocking variants
-
-    async def arrive(
-        self,
-        path: AnyPath,
-        timeout: TimeLimit,
-        *,
-        follow: bool = True,
-        data: tuple[int, int] = (0, 0),
-        only_reads: bool = False,
-    ) -> WalkResult:
-        """Resolve `path` and fetch the byte range `data` of the file."""
-        return await walk_path(self._context, path, timeout, follow=follow, data=data, only_reads=only_reads)
-
-    async def new_number(self, timeout: TimeLimit) -> int:
-        """Return a number that no file in the tree has ever had."""
-        return await allocate_number(self._context, timeout)
-
-    async def check_locks(self, timeout: TimeLimit = OPERATION_SECONDS) -> None:
-        """Raise `OSError` with `ENOLCK` if a lock that this client holds has expired."""
-        await check_held_locks(self._context, timeout)
-
-    async def _may_have_blocks(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> bool:
-        """Return whether the tree's format stores small writes as blocks."""
-        return await supports_blocks(self._context, timeout)
-
-    may_have_blocks = _may_have_blocks
+    # --- The methods behind private blocking variants
 
     async def _identify(self) -> str:
         """Return the identity that a mount of this tree or snapshot reports."""
@@ -821,46 +778,8 @@ class FileTree(QuotaVolume["FileTree"]):
         """Read small files of one directory. None marks a file that must be read separately."""
         return await read_small_files(self._context, folder, names, timeout)
 
-    read_files = _read_files
-
     async def _create_many(
         self, folder: str, names: Sequence[NewTreeEntry], *, timeout: TimeLimit = OPERATION_SECONDS
     ) -> None:
         """Create many entries in one directory, and raise `FileExistsError` if one exists."""
         await create_entries(self._context, folder, names, timeout)
-
-    create_many = _create_many
-
-    async def put_whole(
-        self,
-        path: str,
-        new: NewTreeEntry,
-        content: StagedContent,
-        *,
-        exclusive: bool,
-        timeout: TimeLimit = OPERATION_SECONDS,
-    ) -> None:
-        """Create or replace a file with its contents and attributes in one atomic change."""
-        await commit_file(self._context, path, new, content, timeout, exclusive=exclusive)
-
-    async def store_part(self, number: int, start: int, data: bytes, timeout: TimeLimit) -> int:
-        """Stage part of a file for `put_whole`, and return the number that it is stored under."""
-        return await stage_part(self._context, number, start, data, timeout)
-
-    async def drop_stored(self, number: int, timeout: TimeLimit) -> None:
-        """Delete the data that `store_part` staged under `number`."""
-        await drop_staged_data(self._context, number, timeout)
-
-    @property
-    def session(self) -> VolumeSession:
-        return self._session
-
-    @property
-    def who(self) -> PosixUser:
-        """The user whose permissions are checked."""
-        return self._context.who
-
-    @property
-    def moment(self) -> int:
-        """The sequence number of the snapshot that is shown, or 0 for the live tree."""
-        return self._context.at

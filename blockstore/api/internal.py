@@ -16,11 +16,12 @@ from blockstore.models.tree_rules import PosixUser as PosixUser
 from blockstore.models.tree_rules import ResolvedPath as ResolvedPath
 
 if TYPE_CHECKING:
-    from blockstore.api import blocking_bucket, blocking_device, blocking_tree
+    from blockstore.api import blocking_tree
     from blockstore.api.bridge import Bridge
     from blockstore.api.file_tree import FileTree
     from blockstore.api.store_methods.base import StoreBase, StoreResources
-    from blockstore.codec.messages import VolumeView
+    from blockstore.codec.messages import SnapshotRecord, VolumeView
+    from blockstore.trees.client_state import TreeClientState
     from blockstore.trees.context import TreeContext
 
 T = TypeVar("T")
@@ -30,6 +31,12 @@ class BlockingHandle(Protocol):
     """A blocking store or volume."""
 
     _bridge: Bridge
+
+
+class VolumeHandle(Protocol):
+    """A blocking or async bucket, block device or file tree."""
+
+    _view: VolumeView
 
 
 def resources_of(store: StoreBase) -> StoreResources:
@@ -44,7 +51,7 @@ def context_of(tree: FileTree) -> TreeContext:
 
 def as_user(tree: blocking_tree.FileTree, who: PosixUser) -> blocking_tree.FileTree:
     """Return another handle for a blocking file tree, which shows what a mount shows to `who`."""
-    restricted = type(tree)(tree._bridge, tree.view, tree.record)
+    restricted = type(tree)(tree._bridge, tree._view, tree._record)
     restricted._who = who
     return restricted
 
@@ -54,9 +61,19 @@ def bridge_of(handle: BlockingHandle) -> Bridge:
     return handle._bridge
 
 
-def view_of(volume: blocking_bucket.Bucket | blocking_device.BlockDevice) -> VolumeView:
-    """Return the description of a blocking bucket or device from the time when it was opened."""
+def view_of(volume: VolumeHandle) -> VolumeView:
+    """Return the description of a volume from the time when it was opened."""
     return volume._view
+
+
+def snapshot_record_of(tree: blocking_tree.FileTree | FileTree) -> SnapshotRecord | None:
+    """Return the record of the snapshot that a file tree shows, or None for the live tree."""
+    return tree._record
+
+
+def client_state_of(tree: blocking_tree.FileTree) -> TreeClientState:
+    """Return the caches and open files of a blocking file tree."""
+    return tree._names
 
 
 def run_on_store(handle: BlockingHandle, work: Callable[[StoreResources], Coroutine[Any, Any, T]]) -> T:

@@ -48,14 +48,12 @@ class Snapshot(ReadMethods):
             snapshots.
     """
 
-    _hidden_names = frozenset({"volume", "record"})
-
     def __init__(self, session: VolumeSession, record: SnapshotRecord) -> None:
         super().__init__(session, record.sequence)
         self._session = session
         self.bucket = session.name
-        self.volume = session.volume
-        self.record = record
+        self._volume = session.volume
+        self._record = record
         self.name = record.name
         self.sequence = record.sequence
         self.created = record.created
@@ -82,9 +80,9 @@ class Snapshot(ReadMethods):
             timeout: The time limit in seconds for every 1,000 objects.
         """
         index = await fetch_snapshot_index(
-            self._session, self.record, prefix_key(prefix), directory, on_progress, timeout
+            self._session, self._record, prefix_key(prefix), directory, on_progress, timeout
         )
-        return CachedSnapshot(self._session, self.record, index)
+        return CachedSnapshot(self._session, self._record, index)
 
     @asynccontextmanager
     async def samples(
@@ -130,7 +128,7 @@ class Snapshot(ReadMethods):
         """Fetch an index that covers `prefix`. A large one goes to a temporary file."""
         key = prefix_key(prefix)
         return await fetch_snapshot_index(
-            self._session, self.record, key, None, None, timeout, may_spill=True
+            self._session, self._record, key, None, None, timeout, may_spill=True
         )
 
     def __repr__(self) -> str:
@@ -145,15 +143,13 @@ class CachedSnapshot(Snapshot):
     unavailable.
     """
 
-    _hidden_names = frozenset({"known"})
-
     def __init__(self, session: VolumeSession, record: SnapshotRecord, known: SnapshotIndex) -> None:
         super().__init__(session, record)
-        self.known = known
+        self._known = known
         self._versions = CachedSnapshotReader(session, known)
 
     async def _fetch_index(self, prefix: str, timeout: TimeLimit) -> SnapshotIndex:
         """Return the cached index if it covers `prefix`, and otherwise fetch one."""
-        if self.known.covers(prefix_key(prefix)):
-            return self.known
+        if self._known.covers(prefix_key(prefix)):
+            return self._known
         return await super()._fetch_index(prefix, timeout)

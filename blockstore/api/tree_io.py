@@ -27,7 +27,7 @@ T = TypeVar("T")
 class _BlockingTree(Protocol):
     """The members of the blocking `FileTree` that its open files use."""
 
-    names: TreeClientState
+    _names: TreeClientState
 
     def _run(self, work: Callable[[async_tree.FileTree], Coroutine[Any, Any, T]]) -> T: ...
 
@@ -38,7 +38,7 @@ class TreeIO(io.RawIOBase):
     def __init__(self, tree: _BlockingTree, path: AnyPath, flags: int, file: TreeFile) -> None:
         super().__init__()
         self._tree, self.name, self._flags = tree, path_text(path), flags
-        self._home, self._ino, self._data, self._at = file.home, file.ino, 0, 0
+        self._home, self._ino, self._data, self._at = file._home, file._ino, 0, 0
         self._known = deque[FileWriteCache](maxlen=1)
         self._opener, self._is_loss_reported = process_id(), False
 
@@ -48,7 +48,7 @@ class TreeIO(io.RawIOBase):
         async def run_on_file(tree: async_tree.FileTree) -> tuple[T, bytes, int]:
             file = TreeFile(tree._context, self.name, self._home, self._ino, self._known)
             file._data = self._data
-            return await work(file), file.home, file._data
+            return await work(file), file._home, file._data
 
         if self.closed:
             raise ValueError("I/O operation on closed file.")
@@ -123,7 +123,7 @@ class TreeIO(io.RawIOBase):
     def close(self) -> None:
         if not self.closed and not try_defer_close(self.close):
             try:
-                if run_call(self._tree.names.close, self._ino):
+                if run_call(self._tree._names.close, self._ino):
                     self._run(lambda file: file._clear())
             finally:
                 super().close()

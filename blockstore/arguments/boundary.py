@@ -82,10 +82,8 @@ def checked_elsewhere(function: F) -> F:
 
 def check_methods(cls: C) -> C:
     """Apply `check_arguments` to the public methods that a class itself defines."""
-    hidden = vars(cls).get("_hidden_names", ())
     for name, member in list(vars(cls).items()):
-        is_public = not name.startswith("_") and name not in hidden
-        if is_public and type(member) is FunctionType and not hasattr(member, "_is_checked"):
+        if not name.startswith("_") and type(member) is FunctionType and not hasattr(member, "_is_checked"):
             setattr(cls, name, check_arguments(member))
     return cls
 

@@ -111,6 +111,11 @@ def missing_object(bucket: str, name: str) -> NotFound:
     return NotFound(describe_object(bucket, name), "object", name)
 
 
+def reword_missing_key(bucket: str, name: str, error: NotFound) -> NotFound:
+    """Reword a missing-key error with the object's name. Bucket and snapshot errors are unchanged."""
+    return error if error.kind in ("bucket", "snapshot") else missing_object(bucket, name)
+
+
 def is_missing_object(error: NotFound) -> bool:
     """Return True if the missing item is an object, rather than its bucket or a snapshot."""
     return error.kind == "object"

@@ -225,7 +225,7 @@ class HasPath(Protocol):
     """A path in a tree, as returned by `tree / "a"`. It is not local, so it is not `os.PathLike`."""
 
     @property
-    def pure(self) -> PurePosixPath: ...
+    def _pure(self) -> PurePosixPath: ...
 
 
 AnyPath = str | os.PathLike[str] | HasPath
@@ -235,7 +235,7 @@ def path_text(path: AnyPath) -> str:
     """Return a path as a string, preserving any trailing slash."""
     if isinstance(path, str):
         return path
-    return os.fspath(path if isinstance(path, os.PathLike) else path.pure)
+    return os.fspath(path if isinstance(path, os.PathLike) else path._pure)
 
 
 def split_path(path: str) -> list[bytes]:

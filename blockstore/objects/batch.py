@@ -14,7 +14,6 @@ from blockstore.codec.checksum import crc32c
 from blockstore.codec.messages import ABSENT, ANY, KeyWrite, WriteMany
 from blockstore.config import BATCH_BYTES_MAX, BATCH_KEYS_MAX, INLINE_BYTES_MAX
 from blockstore.errors import InvalidRequest, NotFound
-from blockstore.hidden_names import HidesNames
 from blockstore.models.bucket import (
     ObjectInfo,
     encode_meta,
@@ -39,18 +38,16 @@ class _Change(NamedTuple):
 
 
 @check_methods
-class BatchChanges(HidesNames):
+class BatchChanges:
     """The pending changes of a batch. Nothing is sent before `commit`."""
 
-    _hidden_names = frozenset({"changes"})
-
     def __init__(self) -> None:
-        self.changes: dict[str, _Change] = {}
+        self._changes: dict[str, _Change] = {}
         self._n_bytes = 0
 
     def clear(self) -> None:
         """Discard all pending changes."""
-        self.changes.clear()
+        self._changes.clear()
         self._n_bytes = 0
 
     def put(
@@ -105,20 +102,20 @@ class BatchChanges(HidesNames):
     ) -> None:
         """Queue a put, or a delete if `value` is None, enforcing unique names and batch limits."""
         key = key_of(name)
-        if name in self.changes:
+        if name in self._changes:
             raise InvalidRequest(
                 f"The batch already contains a change to {name!r}. A batch can change each object only once."
             )
         n_bytes = self._n_bytes + len(key)
         if value is not None:
             n_bytes += value.nbytes + len(encode_meta(metadata, 0.0))
-        if len(self.changes) == BATCH_KEYS_MAX or n_bytes > BATCH_BYTES_MAX:
+        if len(self._changes) == BATCH_KEYS_MAX or n_bytes > BATCH_BYTES_MAX:
             raise InvalidRequest(
                 f"A batch is limited to {BATCH_KEYS_MAX:,} changes and {BATCH_BYTES_MAX:,} bytes, including "
-                f"names and metadata. Adding {name!r} would bring it to {len(self.changes) + 1:,} changes "
+                f"names and metadata. Adding {name!r} would bring it to {len(self._changes) + 1:,} changes "
                 f"and {n_bytes:,} bytes. Commit this batch and start a new one."
             )
-        self.changes[name] = _Change(key, value, dict(metadata) if metadata else None, expected)
+        self._changes[name] = _Change(key, value, dict(metadata) if metadata else None, expected)
         self._n_bytes = n_bytes
 
 
@@ -135,9 +132,9 @@ class ProgramBatch(BatchChanges):
         self._warning_process = process_id()
 
     def __del__(self) -> None:
-        if self._warning_process is not None and self.changes and self._warning_process == process_id():
+        if self._warning_process is not None and self._changes and self._warning_process == process_id():
             warnings.warn(
-                f"A batch was dropped without a commit, so its changes to {next(iter(self.changes))!r} and "
+                f"A batch was dropped without a commit, so its changes to {next(iter(self._changes))!r} and "
                 "any other objects were not applied. Call commit(), or use the batch as a context manager. "
                 "To discard it, call clear().",
                 RuntimeWarning,
@@ -146,10 +143,15 @@ class ProgramBatch(BatchChanges):
             )
 
 
+def has_changes(batch: BatchChanges) -> bool:
+    """Return True if the batch has something to commit."""
+    return bool(batch._changes)
+
+
 def has_room(batch: BatchChanges, name: str, value: memoryview) -> bool:
     """Return True if the batch can take a put of a small value without metadata."""
     n_bytes = batch._n_bytes + len(key_of(name)) + value.nbytes + _EMPTY_META_BYTES
-    return name not in batch.changes and len(batch.changes) < BATCH_KEYS_MAX and n_bytes <= BATCH_BYTES_MAX
+    return name not in batch._changes and len(batch._changes) < BATCH_KEYS_MAX and n_bytes <= BATCH_BYTES_MAX
 
 
 def expected_version(if_absent: bool, if_etag: str | None) -> int:
@@ -171,7 +173,7 @@ async def commit(
     modified = wall()
     writes: list[KeyWrite] = []
     values: list[memoryview] = []
-    for change in changes.changes.values():
+    for change in changes._changes.values():
         if change.value is None:
             writes.append(KeyWrite(change.key, None, 0, 0, change.expected))
         else:
@@ -190,7 +192,7 @@ async def commit(
         raise NotFound(f"{error.fields[0]} in bucket {session.name!r}", "object", error.name) from None
     infos = [
         ObjectInfo(name, write.size, etag_of(sequence, write.crc), modified, change.metadata or {}, sequence)
-        for (name, change), write in zip(changes.changes.items(), writes, strict=True)
+        for (name, change), write in zip(changes._changes.items(), writes, strict=True)
         if change.value is not None
     ]
     changes.clear()

@@ -8,7 +8,7 @@ from blockstore.arguments.boundary import convert_argument
 from blockstore.arguments.conversion import Converter, converter_for, iterate
 from blockstore.client.value_source import Data, as_buffer
 from blockstore.config import INLINE_BYTES_MAX
-from blockstore.objects.batch import BatchChanges, NamedData, has_room
+from blockstore.objects.batch import BatchChanges, NamedData, has_changes, has_room
 
 _PAIRS = Converter("a mapping or an iterable of (name, data) pairs", iterate)
 _PAIR = converter_for(tuple[str, object])._replace(description="a pair of a str and data")
@@ -23,7 +23,7 @@ def plan_puts(pairs: NamedData) -> Iterator[BatchChanges | tuple[str, Data]]:
             name, data = convert_argument(_PAIR, item, "Each item of put_many()")
             view = as_buffer(data)
             small = view if view is not None and view.nbytes <= INLINE_BYTES_MAX else None
-            if batch.changes and (small is None or not has_room(batch, name, small)):
+            if has_changes(batch) and (small is None or not has_room(batch, name, small)):
                 yield batch
                 batch = BatchChanges()
             if small is None:
@@ -34,8 +34,8 @@ def plan_puts(pairs: NamedData) -> Iterator[BatchChanges | tuple[str, Data]]:
                 )  # The iterator may reuse a buffer.
             del view, small  # A `bytearray` cannot be resized while it has a view.
     except Exception:
-        if batch.changes:
+        if has_changes(batch):
             yield batch  # An iterator may be unable to produce these values again.
         raise
-    if batch.changes:
+    if has_changes(batch):
         yield batch

@@ -20,7 +20,6 @@ from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import Entry, ListKeys
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import InvalidRequest, NotFound, ProtocolViolation
-from blockstore.hidden_names import HidesNames
 from blockstore.models.bucket import (
     CommonPrefix,
     ObjectInfo,
@@ -30,6 +29,7 @@ from blockstore.models.bucket import (
     missing_object,
     name_of,
     prefix_key,
+    reword_missing_key,
 )
 from blockstore.models.object_history import VersionId
 from blockstore.objects.file_mode import FileMode, ReadText, check_read_only, parse_mode
@@ -66,10 +66,8 @@ ListingItemT = TypeVar("ListingItemT", ObjectInfo, ObjectInfo | CommonPrefix, co
 
 
 @check_methods
-class ReadMethods(HidesNames):
+class ReadMethods:
     """The read methods that buckets and snapshots share."""
-
-    _hidden_names = frozenset({"open_version", "not_found"})
 
     def __init__(self, session: VersionSource, at: int) -> None:
         self._versions = session
@@ -211,8 +209,6 @@ class ReadMethods(HidesNames):
             raise self._not_found(name, error) from None
         return OpenVersion(_info(version.entry), version, inline, self._at, timeout)
 
-    open_version = _open_version
-
     @overload
     async def read_many(
         self,
@@ -331,12 +327,7 @@ class ReadMethods(HidesNames):
         return self._versions
 
     def _not_found(self, name: str, error: NotFound) -> NotFound:
-        """Reword a missing-key error with the object's name. Bucket and snapshot errors are unchanged."""
-        if error.kind in ("bucket", "snapshot"):
-            return error
-        return missing_object(self._versions.name, name)
-
-    not_found = _not_found
+        return reword_missing_key(self._versions.name, name, error)
 
 
 class KeyPageCursor:

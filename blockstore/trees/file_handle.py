@@ -19,7 +19,6 @@ from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import InvalidArgumentType, PreconditionFailed, in_use
-from blockstore.hidden_names import HidesNames
 from blockstore.ids import MiB
 from blockstore.models.tree import Inode, decode_inode, inode_key, orphan_key
 from blockstore.models.tree_rules import refuse
@@ -41,7 +40,7 @@ BYTES_PER_COMMIT = 8 * MiB
 
 @public("blockstore.aio")
 @check_methods
-class TreeFile(HidesNames):
+class TreeFile:
     """An open file in a file tree, as returned by `FileTree.open_file`.
 
     The file stays usable if it is renamed or removed through the same `FileTree`. If another client renames
@@ -52,13 +51,11 @@ class TreeFile(HidesNames):
         path: The path at which the file was opened.
     """
 
-    _hidden_names = frozenset({"clear", "home", "ino"})
-
     def __init__(
         self, tree: TreeContext, path: str, home: bytes, ino: int, known: deque[FileWriteCache] | None = None
     ) -> None:
         """Create a handle. `known` shares the write cache of earlier handles for the same file."""
-        self._tree, self.path, self.home, self.ino = tree, path, home, ino
+        self._tree, self.path, self._home, self._ino = tree, path, home, ino
         self._data = 0  # The data number of the content that this handle reads, once it has seen one.
         self._write_cache = deque[FileWriteCache](maxlen=1) if known is None else known
 
@@ -68,21 +65,21 @@ class TreeFile(HidesNames):
 
     async def _relocate(self, timeout: TimeLimit) -> None:
         """Find the file's storage key after a rename, link or unlink. Raise `ESTALE` if the file is gone."""
-        moved = self._tree.names.moved.get(self.ino)
-        for key in (*(() if moved is None else (moved,)), inode_key(self.ino), orphan_key(self.ino)):
+        moved = self._tree.names.moved.get(self._ino)
+        for key in (*(() if moved is None else (moved,)), inode_key(self._ino), orphan_key(self._ino)):
             [result] = await self._session.look_up_many(
                 [key], [(0, 0)], self._tree.at, timeout, 1, want_meta=True
             )
-            if result is not None and is_stored_at(decode_inode(result.meta, self.path), self.ino, key):
-                self.home = key
+            if result is not None and is_stored_at(decode_inode(result.meta, self.path), self._ino, key):
+                self._home = key
                 return
         try:
             spot = (await walk_path(self._tree, self.path, timeout)).spot
         except OSError:
             refuse(errno.ESTALE, self.path)
-        if spot.inode is None or spot.inode.ino != self.ino:
+        if spot.inode is None or spot.inode.ino != self._ino:
             refuse(errno.ESTALE, self.path)
-        self.home = spot.inode_key
+        self._home = spot.inode_key
 
     async def _inode(self, timeout: TimeLimit) -> Inode:
         """Fetch the file's current inode."""
@@ -94,7 +91,7 @@ class TreeFile(HidesNames):
         """Return the inode and a byte range, relocating a moved file or raising ESTALE."""
         for _ in range(3):
             result = await self._read_stored(start, end, timeout)
-            if result is not None and is_stored_at(result[0], self.ino, self.home):
+            if result is not None and is_stored_at(result[0], self._ino, self._home):
                 return result
             await self._relocate(timeout)
         return refuse(errno.ESTALE, self.path)
@@ -103,8 +100,8 @@ class TreeFile(HidesNames):
         """Read the inode and a byte range at the last known key, retrying on concurrent changes."""
         for _ in range(LOOKUP_ATTEMPTS_MAX):
             with suppress(PreconditionFailed):  # The file changed during the read.
-                return await read_file(self._tree, self.home, start, end, timeout)
-        if not self._tree.names.keeps_spans(self.home, self.ino):
+                return await read_file(self._tree, self._home, start, end, timeout)
+        if not self._tree.names.keeps_spans(self._home, self._ino):
             refuse(errno.ESTALE, self.path)
         raise in_use(f"Cannot read {self.path} because other clients keep modifying it.")
 
@@ -187,7 +184,7 @@ class TreeFile(HidesNames):
     async def _locate(self, timeout: TimeLimit) -> OpenFileLocation:
         """Return the file's location and the guards that a write to it needs."""
         may_have_blocks = await supports_blocks(self._tree, timeout)
-        return OpenFileLocation(self.home, self.ino, self.path, self._tree.names.guards(), may_have_blocks)
+        return OpenFileLocation(self._home, self._ino, self.path, self._tree.names.guards(), may_have_blocks)
 
     async def truncate(self, size: Size, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
         """Set the size of the file to `size` bytes. If the file grows, the new range reads as zeros."""
@@ -207,7 +204,7 @@ class TreeFile(HidesNames):
         while not await self._attempt(attempt):
             await check_held_locks(self._tree, timeout)
             await retry.pause()
-        self._tree.names.renew_hold(self.ino, started_at)
+        self._tree.names.renew_hold(self._ino, started_at)
 
     async def _attempt(self, attempt: Callable[[], Awaitable[bool]]) -> bool:
         """Run `attempt` once, returning False on a conflict or after relocating a moved file."""
@@ -223,14 +220,12 @@ class TreeFile(HidesNames):
 
     async def close(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
         """Close the file. If it was removed while open, closing the last handle deletes its data."""
-        if self._tree.names.close(self.ino):
+        if self._tree.names.close(self._ino):
             await self._clear(timeout=timeout)
 
     async def _clear(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
         """Delete the data of the file, which is unlinked and no longer open."""
-        await reclaim_orphan(self._session, self.ino, timeout)
-
-    clear = _clear
+        await reclaim_orphan(self._session, self._ino, timeout)
 
 
 def byte_view(data: bytes | bytearray | memoryview) -> memoryview:

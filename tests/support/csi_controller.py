@@ -117,7 +117,7 @@ def tree_names(store: blockstore.Store) -> list[str]:
 
 
 def snapshot_names(store: blockstore.Store, tree: str) -> list[str]:
-    return [snapshot.record.name for snapshot in store.file_tree(tree).snapshots() if snapshot.record]
+    return [snapshot._record.name for snapshot in store.file_tree(tree).snapshots() if snapshot._record]
 
 
 def record_names(store: blockstore.Store) -> list[str]:

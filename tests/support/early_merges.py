@@ -95,7 +95,7 @@ class MergedVolume:
                     return keys
                 start = page.entries[-1].key + b"\0"
 
-        return self.store.bridge.run(fetch)
+        return self.store._bridge.run(fetch)
 
     def replace_bases(self, advice: str) -> None:
         """Give the advice, and wait until every base has been merged or split accordingly."""

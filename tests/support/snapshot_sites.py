@@ -30,14 +30,14 @@ class Site:
     async def open(self) -> AsyncIterator[None]:
         with one_shot_command():
             async with aio.open(self.path) as self.store:
-                self.session = self.store.session("data")
+                self.session = self.store._session("data")
                 if await self.store.buckets():
                     self.bucket = await self.store.bucket("data")
                 yield
 
     async def add_mirror(self, **options):
         await control_requests.add_peer(
-            self.store.cluster_session(), self.peer, "tcp://127.0.0.1:1", b"", LIMIT_SECONDS
+            self.store._cluster, self.peer, "tcp://127.0.0.1:1", b"", LIMIT_SECONDS
         )
         status = await self.store.add_mirror("data", peer=self.peer, **options)
         self.bucket = await self.store.bucket("data")
@@ -71,7 +71,7 @@ def create_sites(path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Site, Sit
 
     @asynccontextmanager
     async def connect_peer(name, *_):
-        yield (berlin if name == "berlin" else munich).store.cluster_session()
+        yield (berlin if name == "berlin" else munich).store._cluster
 
     monkeypatch.setattr(operations, "connect_peer", connect_peer)
     return berlin, munich

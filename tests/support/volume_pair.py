@@ -25,7 +25,7 @@ def run(location, step, *names: str) -> None:
 
 async def find_session(store, name: str) -> VolumeSession:
     [view] = [view for view in (await store.status()).volumes if view.name == name]
-    return store.session(name, view.kind, view.volume)
+    return store._session(name, view.kind, view.volume)
 
 
 async def create_mirror(store, source: str, name: str) -> None:

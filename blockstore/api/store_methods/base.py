@@ -18,7 +18,6 @@ from blockstore.codec.wire.general_messages import Request
 from blockstore.errors import (
     InvalidRequest,
 )
-from blockstore.hidden_names import HidesNames
 from blockstore.ids import BY_NAME, VolumeId
 from blockstore.runtime.deadlines import deadline_after
 
@@ -51,10 +50,8 @@ class StoreResources:
         return self.volumes.of(view.name, view.kind, view.volume)
 
 
-class StoreBase(HidesNames):
+class StoreBase:
     """Provides the sessions of an open store and sends requests to the control plane."""
-
-    _hidden_names = frozenset({"session", "cluster_session"})
 
     _opened: StoreResources | None
 
@@ -73,12 +70,6 @@ class StoreBase(HidesNames):
     def _session(self, name: str, kind: str = KIND, volume: VolumeId = BY_NAME) -> VolumeSession:
         """Return the shared session for a volume. Without an ID, use the volume last seen under this name."""
         return self._ready.volumes.of(name, kind, volume)
-
-    session = _session
-
-    def cluster_session(self) -> ClusterSession:
-        """Return the cluster session. The product itself uses `resources_of` in `api/internal.py`."""
-        return self._cluster
 
     async def _control(self, message: Request[M], timeout: TimeLimit, wait: float = 0.0) -> M:
         """Send a request to the control plane and return the response."""

@@ -58,8 +58,6 @@ log = logging.getLogger("blockstore.api")
 class SnapshotMethods(StoreBase):
     """Takes consistent snapshots of several volumes and manages schedules."""
 
-    _hidden_names = frozenset({"note_backup"})
-
     # --- Provided by the store
 
     @abstractmethod
@@ -106,7 +104,7 @@ class SnapshotMethods(StoreBase):
         """
         trees = [await self.file_tree(name, timeout=timeout) for name in dict.fromkeys(names)]
         records = await self._snapshot_group([tree._session for tree in trees], snapshot, exist_ok, timeout)
-        return [self._tree_of(tree.view, None, record) for tree, record in zip(trees, records, strict=True)]
+        return [self._tree_of(tree._view, None, record) for tree, record in zip(trees, records, strict=True)]
 
     async def _snapshot_group(
         self, sessions: Sequence[VolumeSession], snapshot: str, exist_ok: bool, timeout: TimeLimit
@@ -145,7 +143,7 @@ class SnapshotMethods(StoreBase):
             Unavailable: Writes could not be paused on all volumes at the same time.
         """
         buckets = [await self.bucket(name, timeout=timeout) for name in dict.fromkeys(names)]
-        sessions = [self._session(bucket.name, KIND, bucket.view.volume) for bucket in buckets]
+        sessions = [self._session(bucket.name, KIND, bucket._view.volume) for bucket in buckets]
         records = await self._snapshot_group(sessions, snapshot, exist_ok, timeout)
         return [Snapshot(session, record) for session, record in zip(sessions, records, strict=True)]
 
@@ -275,8 +273,6 @@ class SnapshotMethods(StoreBase):
         """Record for `status` that the repository holds a backup of the volume from the time `taken`."""
         request = self._cluster.next_request()
         await self._control(NoteBackup(volume, repository, taken, request), timeout)
-
-    note_backup = _note_backup
 
     async def _note_backup_locks(
         self, repository: str, problem: str, *, timeout: TimeLimit = OPERATION_SECONDS

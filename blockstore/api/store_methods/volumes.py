@@ -59,8 +59,6 @@ else:
 class VolumeMethods(StoreBase):
     """Manages buckets, block devices and file trees."""
 
-    _hidden_names = frozenset({"bucket_of", "tree_of", "device_of"})
-
     # --- Buckets
 
     @explain_missing_await("bucket = await store.create_bucket(...)")
@@ -402,8 +400,6 @@ class VolumeMethods(StoreBase):
         session = self._session(view.name, KIND, view.volume)
         return Bucket(session, view, self._ready.offload, self._ready.wall)
 
-    bucket_of = _bucket_of
-
     def _tree_of(
         self,
         view: VolumeView,
@@ -413,12 +409,8 @@ class VolumeMethods(StoreBase):
         """Return a handle for the file tree that `view` describes. `names` holds its client-side state."""
         return tree_api.FileTree(self._session(view.name, tree.KIND, view.volume), view, names, record)
 
-    tree_of = _tree_of
-
     def _device_of(
         self, view: VolumeView, size: int, writer: device_fencing.DeviceWriterState | None
     ) -> device_api.BlockDevice:
         """Return a handle for the block device that `view` describes. It is writable if `writer` is set."""
         return device_api.BlockDevice(self._session(view.name, block.KIND, view.volume), view, size, writer)
-
-    device_of = _device_of

@@ -10,7 +10,6 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar
 
 from blockstore.api.volumes import volume as async_volume
 from blockstore.api.volumes.volume import SnapshotT
-from blockstore.hidden_names import HidesNames
 
 T = TypeVar("T")
 Async = TypeVar("Async")
@@ -139,7 +138,7 @@ def _copy_metadata(blocking: Callable[P, T], method: Callable[..., Any]) -> Call
     return blocking
 
 
-class BlockingVolumeBase(HidesNames, Generic[SnapshotT]):
+class BlockingVolumeBase(Generic[SnapshotT]):
     """The methods that buckets, block devices and file trees share."""
 
     def _run(self, work: Callable[[async_volume.VolumeBase[Any]], Coroutine[Any, Any, T]]) -> T:

@@ -63,7 +63,7 @@ class QuotaVolume(VolumeBase[SnapshotT]):
         from blockstore.codec.quota import encode_quota
 
         n_bytes = None if bytes is None else to_size_bytes(bytes)
-        value = encode_quota(n_bytes, objects, is_tree=self.view.kind == "tree")
+        value = encode_quota(n_bytes, objects, is_tree=self._view.kind == "tree")
         await change_setting(self._session, QUOTA_SETTING, value, timeout)
 
     async def usage(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> VolumeUsage:

@@ -15,7 +15,6 @@ from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import SnapshotDelete, SnapshotHold, SnapshotRecord, VolumeInfo, VolumeView
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import NotFound, SnapshotHeld, kind_words
-from blockstore.hidden_names import HidesNames
 from blockstore.models.bucket import check_snapshot_name
 from blockstore.runtime.loop.await_hints import explain_missing_await
 
@@ -28,23 +27,21 @@ def ignore_progress(n_done: int) -> None:
 
 
 @check_methods
-class VolumeBase(HidesNames, Generic[SnapshotT]):
+class VolumeBase(Generic[SnapshotT]):
     """The methods that buckets, block devices and file trees share."""
 
-    _hidden_names = frozenset({"view"})
-
     _session: VolumeSession
-    view: VolumeView
+    _view: VolumeView
 
     @property
     def name(self) -> str:
         """The name of the volume."""
-        return self.view.name
+        return self._view.name
 
     @property
     def policy(self) -> str:
         """The storage policy of the volume when it was opened."""
-        return self.view.policy
+        return self._view.policy
 
     async def _as_of(self, record: SnapshotRecord, timeout: TimeLimit) -> SnapshotT:
         """Return this volume kind's snapshot object for a record; subclasses implement this."""
@@ -90,7 +87,7 @@ class VolumeBase(HidesNames, Generic[SnapshotT]):
         """
         records = await fetch_snapshots(self._session, timeout)
         return await self._as_of(
-            choose_snapshot(self.name, records, snapshot, kind_words(self.view.kind)), timeout
+            choose_snapshot(self.name, records, snapshot, kind_words(self._view.kind)), timeout
         )
 
     async def hold_snapshot(self, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> SnapshotT:
@@ -135,13 +132,13 @@ class VolumeBase(HidesNames, Generic[SnapshotT]):
         except NotFound as error:
             raise self._no_snapshot(name, error) from None
         except SnapshotHeld:
-            raise SnapshotHeld(f"Snapshot {name!r} of {kind_words(self.view.kind)} {self.name!r}") from None
+            raise SnapshotHeld(f"Snapshot {name!r} of {kind_words(self._view.kind)} {self.name!r}") from None
 
     def _no_snapshot(self, name: str, error: NotFound) -> NotFound:
         """Add the volume's name to a missing-snapshot error. Other errors are returned unchanged."""
         if error.kind == "snapshot":
             return NotFound(
-                f"snapshot {name!r} of {kind_words(self.view.kind)} {self.name!r}", "snapshot", name
+                f"snapshot {name!r} of {kind_words(self._view.kind)} {self.name!r}", "snapshot", name
             )
         return error
 

@@ -14,7 +14,7 @@ from typing import Any, Final, Generic, TypeVar
 from blockstore.api.blocking import Store
 from blockstore.api.blocking_bucket import Bucket
 from blockstore.api.file_tree import FileTree
-from blockstore.api.internal import context_of, run_on_store
+from blockstore.api.internal import context_of, run_on_store, view_of
 from blockstore.api.store_methods.base import StoreResources
 from blockstore.client.history import fetch_snapshots, take_snapshot
 from blockstore.client.volume_settings import change_setting, fetch_setting
@@ -130,7 +130,7 @@ class ControllerStore:
         root = tree.stat("/")
         if root.st_ctime_ns == root.st_atime_ns:  # A late call must not undo the change of a pod.
             tree.chmod("/", 0o777)
-        return tree.view
+        return view_of(tree)
 
     def clone_tree(self, source: VolumeView, snapshot: str, name: str) -> None:
         """Clone a snapshot, unless another controller has just done so."""

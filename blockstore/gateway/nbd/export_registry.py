@@ -6,7 +6,7 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Final
 
-from blockstore.api.internal import resources_of
+from blockstore.api.internal import resources_of, view_of
 from blockstore.api.store import Store
 from blockstore.bounded_cache import BoundedDict
 from blockstore.client.history import fetch_snapshots
@@ -56,7 +56,7 @@ class ExportRegistry:
             return await self._open(device, snapshot if is_snapshot else None)
 
     async def _open(self, device: str, snapshot: str | None) -> NbdExport:
-        view = (await self._retry(partial(self._store.block_device, device))).view
+        view = view_of(await self._retry(partial(self._store.block_device, device)))
         session = resources_of(self._store).find_session(view)
         if snapshot is not None:
             at = (await self._retry(partial(resolve_snapshot, session, snapshot, None))).sequence

@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 import trio
 
 from blockstore.api.bucket import Bucket
-from blockstore.api.internal import resources_of
+from blockstore.api.internal import resources_of, view_of
 from blockstore.api.store import Store
 from blockstore.api.store_methods.base import KIND
 from blockstore.bounded_cache import BoundedDict
@@ -176,7 +176,7 @@ class BucketCache:
         except InvalidRequest:
             raise NotFound(f"bucket {name[:64]!r}", KIND, name) from None
         opened = OpenBucket(
-            bucket, resources_of(self._store).find_session(bucket.view), indexes=self._indexes
+            bucket, resources_of(self._store).find_session(view_of(bucket)), indexes=self._indexes
         )
         self._cache.keep(name, opened)
         return opened

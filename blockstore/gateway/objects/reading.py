@@ -19,7 +19,7 @@ from blockstore.errors import Corrupt, NotFound, PreconditionFailed, Unavailable
 from blockstore.gateway.objects.buckets import OpenBucket
 from blockstore.gateway.objects.local_download import LocalDownload
 from blockstore.ids import MiB
-from blockstore.models.bucket import decode_meta, decode_object_record, key_of
+from blockstore.models.bucket import decode_meta, decode_object_record, key_of, reword_missing_key
 from blockstore.models.s3_metadata import s3_etag
 from blockstore.runtime.http.messages import HttpResponse
 
@@ -159,7 +159,7 @@ async def read_object(
         try:
             lookup, data = await source.fetch_inline(key, at, start, span.end, None)
         except NotFound as error:
-            raise bucket.bucket.not_found(name, error) from None
+            raise reword_missing_key(bucket.session.name, name, error) from None
     if data is not None and span.start < 0:
         data = data[span.start :]
     download = ObjectDownload(source, at, lookup, span, data)
@@ -179,7 +179,7 @@ async def stat_object(
         try:
             entry = await source.fetch_entry(key, at, None)
         except NotFound as error:
-            raise bucket.bucket.not_found(name, error) from None
+            raise reword_missing_key(bucket.session.name, name, error) from None
     return ObjectDownload(source, at, Found(entry), span, None)
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import trio
 
 from blockstore import aio
-from blockstore.api.internal import resources_of
+from blockstore.api.internal import resources_of, view_of
 from blockstore.client.session import VolumeSession
 from blockstore.config import OPERATION_SECONDS
 from blockstore.devices.claims import device_identity, fetch_use, lift_fence, release_claim
@@ -74,5 +74,5 @@ async def _with_session(
         create=False,
         read_only="--read-only" in options,
     ) as store:
-        view = (await store.block_device(name)).view
+        view = view_of(await store.block_device(name))
         await action(resources_of(store).find_session(view))

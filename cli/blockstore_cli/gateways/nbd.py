@@ -13,7 +13,7 @@ import click
 import trio
 
 import blockstore
-from blockstore.api.internal import resources_of
+from blockstore.api.internal import resources_of, view_of
 from blockstore.client.location import ClusterLocation
 from blockstore.client.session import VolumeSession
 from blockstore.config import OPERATION_SECONDS
@@ -91,7 +91,7 @@ def _try_in_store(name: str, step: Callable[[VolumeSession], Awaitable[T]]) -> T
 async def _in_store(name: str, step: Callable[[VolumeSession], Awaitable[T]]) -> T:
     async with open_async_store(settings()) as store:
         device = await store.block_device(name)
-        return await step(resources_of(store).find_session(device.view))
+        return await step(resources_of(store).find_session(view_of(device)))
 
 
 def wait_for_store_under_systemd(config: CliSettings) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 import click
 
 import blockstore
+from blockstore.api.internal import client_state_of
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.formatting import escape_name, format_size
 from blockstore.trees.metadata import TreeEntry, list_if_present
@@ -288,7 +289,7 @@ def _spare_open_files(opened: OpenedPath) -> blockstore.FileTree:
     if opened.report.open_inodes is None:
         raise InvalidRequest("The mount has too many open files for this command. Use `rm -r`.")
     for ino in opened.report.open_inodes:
-        opened.tree.names.begin(ino)
+        client_state_of(opened.tree).begin(ino)
     return opened.tree
 
 

@@ -13,6 +13,7 @@ from functools import partial
 import click
 
 import blockstore
+from blockstore.api.internal import snapshot_record_of
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound
 from blockstore.formatting import escape_name
 from blockstore_cli.files.change_output import format_undo_command
@@ -187,7 +188,7 @@ def restore(
     restored = ProgressLine("restored", 0, 0)
     with settings().open() as store:
         tree = store.file_tree(source_path.tree)
-        snapshot = tree.at(parse_tree_snapshot(tree, source_path.snapshot)).record
+        snapshot = snapshot_record_of(tree.at(parse_tree_snapshot(tree, source_path.snapshot)))
         assert snapshot is not None
         arguments = source_path.path, snapshot.name, target_path.path, partial(restored.advance, n_bytes=0)
         if missing:

@@ -17,7 +17,7 @@ import trio
 
 import blockstore
 from blockstore import aio
-from blockstore.api.internal import context_of
+from blockstore.api.internal import context_of, snapshot_record_of
 from blockstore.client.location import EmbeddedLocation
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import InvalidRequest, NotAStore, NotFound, Unavailable, in_use
@@ -251,7 +251,7 @@ async def _mount(config: CliSettings, options: MountOptions) -> None:
 def _announce_to_store(config: CliSettings, tree: aio.FileTree) -> AbstractContextManager[None]:
     """Make the next process that serves an embedded store wait for this mount's cache lease."""
     location = config.location()
-    if not isinstance(location, EmbeddedLocation) or tree.record is not None:
+    if not isinstance(location, EmbeddedLocation) or snapshot_record_of(tree) is not None:
         return nullcontext()
     from blockstore.daemon.setup.embedded_directories import announce_embedded_mount
 
@@ -390,8 +390,9 @@ async def _open_snapshot(tree: aio.FileTree, text: str) -> aio.FileTree:
         if not times:
             raise
         snapshot = await tree.at(times[-1])
-        assert snapshot.record is not None
-        check_unambiguous(text, times, snapshot.record.created)
+        record = snapshot_record_of(snapshot)
+        assert record is not None
+        check_unambiguous(text, times, record.created)
         return snapshot
 
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import msgspec
 
 import blockstore
-from blockstore.api.internal import SUPERUSER, PosixUser, as_user, identify_tree
+from blockstore.api.internal import SUPERUSER, PosixUser, as_user, identify_tree, snapshot_record_of
 from blockstore.errors import InvalidRequest, NotFound, Unavailable
 from blockstore.formatting import escape_name
 from blockstore.trees.mount_description import (
@@ -198,7 +198,8 @@ def open_same_tree(store: blockstore.Store, mounted: MountedPath) -> blockstore.
 
 
 def _sequence_of(snapshot: blockstore.FileTree) -> int:
-    return -1 if snapshot.record is None else snapshot.record.sequence
+    record = snapshot_record_of(snapshot)
+    return -1 if record is None else record.sequence
 
 
 def _without_snapshots(path: str) -> str:

@@ -13,7 +13,7 @@ from typing import Any, BinaryIO, NamedTuple
 import click
 
 import blockstore
-from blockstore.api.internal import PosixUser, as_user
+from blockstore.api.internal import PosixUser, as_user, snapshot_record_of
 from blockstore.errors import AlreadyExists, BlockStoreError, InvalidRequest, NotFound, of_path
 from blockstore.formatting import format_count, format_size
 from blockstore_cli.settings import StoreCommand
@@ -84,7 +84,7 @@ class _Snapshots:
 
     def snapshots(self) -> Sequence[DatedSnapshot]:
         """Return the records of the tree's snapshots."""
-        return [snapshot.record for snapshot in self._tree.snapshots() if snapshot.record is not None]
+        return [record for record in map(snapshot_record_of, self._tree.snapshots()) if record is not None]
 
 
 def resolve_target_path(tree: blockstore.FileTree, path: str, name: str) -> str:

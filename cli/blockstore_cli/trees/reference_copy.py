@@ -11,7 +11,7 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 import blockstore
-from blockstore.api.internal import SUPERUSER, run_on_tree
+from blockstore.api.internal import SUPERUSER, run_on_tree, snapshot_record_of
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import InvalidRequest, NotFound, Unavailable
 from blockstore.formatting import escape_name
@@ -42,7 +42,7 @@ class ReferenceCopy(NamedTuple):
         """Copy, and return the number of names and bytes."""
 
         async def copy(live: TreeContext) -> tuple[int, int]:
-            reader, record = self.source.argument.user or SUPERUSER, self.source.tree.record
+            reader, record = self.source.argument.user or SUPERUSER, snapshot_record_of(self.source.tree)
             source = replace(live, names=TreeClientState(), record=record, who=reader)
             copying = TreeCopy(source, live, on_progress, on_skipped, OPERATION_SECONDS)
             await copying.copy(self.source.argument.path, self.target)

@@ -10,7 +10,7 @@ from typing import TypeVar, cast
 import click
 
 import blockstore
-from blockstore.api.internal import bridge_of, resources_of
+from blockstore.api.internal import bridge_of, resources_of, view_of
 from blockstore.api.store import Store
 from blockstore.client.bucket_settings import fetch_bucket_settings
 from blockstore.client.scopes import find_scoped_roles
@@ -57,7 +57,9 @@ def describe_settings(store: blockstore.Store, name: str) -> dict[str, str]:
 
     async def fetch(opened: Store) -> dict[str, str]:
         bucket = await opened.bucket(name)
-        response = await fetch_bucket_settings(resources_of(opened).cluster, name, bucket.view.volume, None)
+        response = await fetch_bucket_settings(
+            resources_of(opened).cluster, name, view_of(bucket).volume, None
+        )
         return {entry.name: "disabled" if entry.is_disabled else "enabled" for entry in response.settings}
 
     return bridge_of(store).run(fetch)

@@ -10,7 +10,7 @@ from datetime import datetime
 from typing import Any, NamedTuple, Protocol
 
 import blockstore
-from blockstore.api.internal import run_on_tree
+from blockstore.api.internal import run_on_tree, snapshot_record_of
 from blockstore.errors import Archived, InvalidRequest, NotFound, archived
 from blockstore.formatting import format_size
 from blockstore.trees.context import supports_blocks
@@ -101,8 +101,9 @@ class SnapshotAttributes(Protocol):
 def record_of(snapshot: Snapshot) -> SnapshotAttributes:
     """Return the object with a snapshot's attributes: a tree's record, or the snapshot itself."""
     if isinstance(snapshot, blockstore.FileTree):
-        assert snapshot.record is not None
-        return snapshot.record
+        record = snapshot_record_of(snapshot)
+        assert record is not None
+        return record
     return snapshot
 
 

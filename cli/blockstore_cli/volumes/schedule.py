@@ -8,6 +8,7 @@ from typing import NamedTuple
 import click
 
 import blockstore
+from blockstore.api.internal import snapshot_record_of
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.formatting import format_time_of_day
 from blockstore.schedules.normalization import normalize_rules, normalize_zone
@@ -252,7 +253,9 @@ def _fetch_scheduled_snapshots(store: blockstore.Store, name: str) -> _Scheduled
             [_Snapshot(entry.name, entry.created, entry.held) for entry in devices if entry.scheduled]
         )
     if name in [entry.name for entry in store.file_trees()]:
-        records = [entry.record for entry in store.file_tree(name).snapshots() if entry.record is not None]
+        records = [
+            entry for entry in map(snapshot_record_of, store.file_tree(name).snapshots()) if entry is not None
+        ]
         return _ScheduledSnapshots(
             [_Snapshot(entry.name, entry.created, entry.held) for entry in records if entry.scheduled]
         )

@@ -52,8 +52,8 @@ def claim(store):
     async def agree(use):
         pass
 
-    gateway, new_wake = DeviceClaim("host-7", "nbd.sock", 5.0), store.bridge.new_wake
-    BackupVolume(store.bridge, store.block_devices()[0]).run(
+    gateway, new_wake = DeviceClaim("host-7", "nbd.sock", 5.0), store._bridge.new_wake
+    BackupVolume(store._bridge, store.block_devices()[0]).run(
         lambda session: claim_device(session, b"gateway1", gateway, agree, new_wake, 30)
     )
 

@@ -19,11 +19,11 @@ def run(store, kind: str, step, *names: str, **options) -> None:
     async def work(cluster):
         await step(*(VolumeSession(cluster, name, kind) for name in names), **options)
 
-    store.bridge.run(lambda opened: run_under_trio(opened.cluster_session(), work))
+    store._bridge.run(lambda opened: run_under_trio(opened._cluster, work))
 
 
 def mirror(store, kind: str, source: str, copy: str) -> None:
-    store.bridge.run(lambda it: it._control(it._creation(copy, kind, None, None, exist_ok=False), 60))
+    store._bridge.run(lambda it: it._control(it._creation(copy, kind, None, None, exist_ok=False), 60))
     run(store, kind, form_pair, source, copy)
     run(store, kind, sync_pair, source, copy, window=Window())
 

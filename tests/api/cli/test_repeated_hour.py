@@ -27,9 +27,9 @@ def mounted_time(times: list[float], monkeypatch: pytest.MonkeyPatch) -> float:
     async def at(moment: Any) -> Any:
         if isinstance(moment, str):
             raise NotFound("snapshot")
-        return SimpleNamespace(record=SimpleNamespace(created=newest(times, moment.timestamp())))
+        return SimpleNamespace(_record=SimpleNamespace(created=newest(times, moment.timestamp())))
 
-    return trio.run(mount._open_snapshot, SimpleNamespace(at=at), TWICE).record.created
+    return trio.run(mount._open_snapshot, SimpleNamespace(at=at), TWICE)._record.created
 
 
 def restored_time(times: list[float], monkeypatch: pytest.MonkeyPatch) -> float:

@@ -317,7 +317,7 @@ def test_deep_clones_are_flattened_early(embedded: Store, sidecars: Sidecars) ->
     embedded.file_tree(volume).write("/file", b"data")
     for depth in range(1, controller_lifecycle.FLATTEN_DEPTH + 1):
         volume = sidecars.create(f"claim-{depth}", volume=volume).volume_id
-        view = embedded.file_tree(volume).view
+        view = embedded.file_tree(volume)._view
         assert (view.is_flattening or not view.bases) == (depth == controller_lifecycle.FLATTEN_DEPTH)
     assert embedded.file_tree(volume).read("/file") == b"data"
 
@@ -331,7 +331,7 @@ def test_source_at_the_depth_limit_is_flattened_and_the_call_retried(
         tree = tree.clone("base", f"level-{depth}")
     with fails_with(StatusCode.UNAVAILABLE):
         sidecars.create("claim", volume=tree.name)
-    view = embedded.file_tree(tree.name).view
+    view = embedded.file_tree(tree.name)._view
     assert view.is_flattening or not view.bases
 
 

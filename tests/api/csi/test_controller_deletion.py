@@ -228,7 +228,7 @@ def test_backups_allow_deletion_and_archives_do_not(
 
 def test_mirrored_volume_is_kept(embedded: Store, sidecars: Sidecars) -> None:
     volume = sidecars.create("claim").volume_id
-    embedded.bridge.run(lambda store: enable_mirroring(store.session(volume, "tree"), 30))
+    embedded._bridge.run(lambda store: enable_mirroring(store._session(volume, "tree"), 30))
     assert embedded.file_tree(volume).role() == "primary"
     with fails_with(StatusCode.FAILED_PRECONDITION):
         sidecars.delete(volume)

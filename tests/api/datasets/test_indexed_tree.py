@@ -17,7 +17,7 @@ from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 def open_indexed(snapshot, directory=None):
     index = run_on_tree(snapshot, lambda tree: fetch_entry_index(tree.session, tree.record, directory, None))
-    return IndexedTree(bridge_of(snapshot), snapshot.view, snapshot.record, index), index
+    return IndexedTree(bridge_of(snapshot), snapshot._view, snapshot._record, index), index
 
 
 def test_small_files_and_links_are_read_without_the_owner(tmp_path, monkeypatch) -> None:

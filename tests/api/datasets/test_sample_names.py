@@ -38,7 +38,7 @@ def snapshot(tmp_path_factory: pytest.TempPathFactory) -> Iterator[blockstore.Sn
 
 @pytest.fixture(scope="module")
 def index(snapshot: blockstore.Snapshot) -> SnapshotIndex:
-    return snapshot.cached().known
+    return snapshot.cached()._known
 
 
 @pytest.fixture
@@ -111,7 +111,7 @@ def check_shared_file(names: SampleNames, directory: Path) -> None:
 def test_a_large_index_is_shared_through_a_temporary_file(
     snapshot: blockstore.Snapshot, tmp_path: Path
 ) -> None:
-    index = snapshot._with_map("", None).known
+    index = snapshot._with_map("", None)._known
     names = SampleNames(index, "")
     assert len(index.image) > snapshot_index.INDEX_BYTES_MAX
     assert not list(tmp_path.iterdir())

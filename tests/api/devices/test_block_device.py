@@ -373,7 +373,7 @@ class FaultyVolumeSession(VolumeSession):
 
 def create_faulty_session(store: aio.Store) -> FaultyVolumeSession:
     """Return a session with fault injection still disabled."""
-    session = FaultyVolumeSession(store.session("vm", KIND).cluster, "vm", KIND)
+    session = FaultyVolumeSession(store._session("vm", KIND).cluster, "vm", KIND)
     session.armed = False
     session.late = []
     return session
@@ -384,7 +384,7 @@ async def test_delayed_write_is_rejected_after_the_next_write(tmp_path, monkeypa
         created = await store.create_block_device("vm", BLOCK_BYTES)
         session = create_faulty_session(store)
         writer = await take_over(session, trio.Event, LIMIT_SECONDS)
-        device = BlockDevice(session, created.view, created.size, writer)
+        device = BlockDevice(session, created._view, created.size, writer)
         session.arm(0, 0)
         monkeypatch.setattr(session.rng, "random", lambda: 0.15)
         with pytest.raises(Unavailable, match="late"):
@@ -405,7 +405,7 @@ async def test_failed_write_never_overwrites_later_write(seed: int, tmp_path: Pa
         created = await store.create_block_device("vm", n_blocks * BLOCK_BYTES)
         session = create_faulty_session(store)
         writer = await take_over(session, trio.Event, LIMIT_SECONDS)
-        device = BlockDevice(session, created.view, created.size, writer)
+        device = BlockDevice(session, created._view, created.size, writer)
         session.arm(seed, 0.4)
         rng = session.rng
         possible: list[set[int]] = [{0} for _ in range(n_blocks)]
@@ -450,7 +450,7 @@ async def test_delayed_writes_of_previous_writer_are_fenced(tmp_path: Path) -> N
         for number in range(24):
             session = create_faulty_session(store)
             device = BlockDevice(
-                session, created.view, created.size, await take_over(session, trio.Event, LIMIT_SECONDS)
+                session, created._view, created.size, await take_over(session, trio.Event, LIMIT_SECONDS)
             )
             session.arm(number, 0.0)
             data = bytes([number + 1]) * lengths[number % 3]
@@ -496,7 +496,7 @@ async def test_buffer_can_be_reused_after_cancellation(size: int, tmp_path: Path
         created = await store.create_block_device("vm", 3 * size)
         session = create_faulty_session(store)
         device = BlockDevice(
-            session, created.view, created.size, await take_over(session, trio.Event, LIMIT_SECONDS)
+            session, created._view, created.size, await take_over(session, trio.Event, LIMIT_SECONDS)
         )
         session.gate = trio.Event()
         buffer = bytearray(b"c" * size)
@@ -525,7 +525,7 @@ async def test_concurrent_writers_keep_sharing_batches(tmp_path: Path) -> None:
         created = await store.create_block_device("vm", n_tasks * MiB)
         session = create_faulty_session(store)
         device = BlockDevice(
-            session, created.view, created.size, await take_over(session, trio.Event, LIMIT_SECONDS)
+            session, created._view, created.size, await take_over(session, trio.Event, LIMIT_SECONDS)
         )
 
         async def write(task: int) -> None:
@@ -545,7 +545,7 @@ async def test_cancelled_writer_does_not_affect_shared_batch(tmp_path: Path) -> 
         created = await store.create_block_device("vm", n_blocks * BLOCK_BYTES)
         session = create_faulty_session(store)
         device = BlockDevice(
-            session, created.view, created.size, await take_over(session, trio.Event, LIMIT_SECONDS)
+            session, created._view, created.size, await take_over(session, trio.Event, LIMIT_SECONDS)
         )
         session.arm(31, 0.3)  # with this seed the first request fails
         scopes = [trio.CancelScope() for _ in range(n_blocks)]

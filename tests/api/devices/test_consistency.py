@@ -130,7 +130,7 @@ async def test_writer_waits_until_hold_is_released_or_expires(
     monkeypatch.setattr(fencing.DeviceWriterState, "confirm", record_hold)
     async with aio.open(tmp_path / "store") as store:
         device = await store.create_block_device("vm", MiB)
-        session = store.session("vm", KIND)
+        session = store._session("vm", KIND)
         sequence, mark = await fetch_mark(session, LIMIT_SECONDS)
         held = await put_mark(session, WriterRecord(mark.token, b"12345678"), sequence, LIMIT_SECONDS)
         done = trio.Event()
@@ -212,7 +212,7 @@ async def test_abandoned_hold_is_taken_over(tmp_path: Path, monkeypatch: pytest.
     monkeypatch.setattr(group_snapshot, "HOLD_ACQUIRE_SECONDS", 0.3)
     async with aio.open(tmp_path / "store") as store:
         await store.create_block_device("vm", MiB)
-        session = store.session("vm", KIND)
+        session = store._session("vm", KIND)
         sequence, mark = await fetch_mark(session, LIMIT_SECONDS)
         await put_mark(session, WriterRecord(mark.token, b"12345678"), sequence, LIMIT_SECONDS)
         (taken,) = await store.snapshot_block_devices(["vm"], "s")
@@ -239,7 +239,7 @@ async def test_writer_caches_key_lookups(tmp_path: Path) -> None:
         # pyright: ignore[reportPrivateUsage]
         session = LookupCountingSession(created._session.cluster, "vm", KIND)
         device = BlockDevice(
-            session, created.view, created.size, await take_over(session, trio.Event, LIMIT_SECONDS)
+            session, created._view, created.size, await take_over(session, trio.Event, LIMIT_SECONDS)
         )
         await device.write(0, b"1" * 2 * MiB)
         await device.write(5 * BLOCK_BYTES, b"2" * BLOCK_BYTES)
@@ -282,7 +282,7 @@ async def test_read_recovers_from_stale_location(tmp_path: Path) -> None:
         device = await store.create_block_device("vm", 4 * MiB)
         await device.write(0, b"1" * MiB)
         assert await device.read(0, 1) == b"1"
-        writer = device.writer
+        writer = device._writer
         assert writer is not None
         cached = writer.map._spans[0]  # pyright: ignore[reportPrivateUsage]  # as if packing had moved it
         assert isinstance(cached.base, tuple)
@@ -303,7 +303,7 @@ async def test_multi_span_read_recovers_from_stale_location(tmp_path: Path) -> N
         image = b"1" * MiB + b"2" * MiB + b"3" * MiB
         await device.write(0, image)
         assert await device.read(0, 3 * MiB) == image
-        writer = device.writer
+        writer = device._writer
         assert writer is not None
         cached = writer.map._spans[2]
         assert isinstance(cached.base, tuple)

@@ -277,7 +277,7 @@ async def test_concurrent_group_snapshots_all_succeed(store: aio.Store) -> None:
 async def fetch_writers(store: aio.Store, name: str) -> object:
     """Return the writer mark, or None for the blocking API, which exposes no sessions."""
     return (
-        (await fetch_mark(store.session(name, KIND), LIMIT_SECONDS))[1]
+        (await fetch_mark(store._session(name, KIND), LIMIT_SECONDS))[1]
         if isinstance(store, aio.Store)
         else None
     )

@@ -169,7 +169,7 @@ async def test_late_lookup_does_not_expose_the_old_base(due):
         await due.merge()
         await due.device.read(0, BLOCK)
 
-    due.device.writer.map.clear()
+    due.device._writer.map.clear()
     hook = intercept(due.session, "look_up_many", after=merge_and_read)
     await due.device.read(220 * BLOCK, BLOCK)
     assert hook.was_called
@@ -291,14 +291,14 @@ async def test_short_disks_reclaim_smaller_discards(vm, monkeypatch, is_short, s
 async def test_gateway_gives_way_to_the_owner(vm):
     await vm.write(0, 200 * BLOCK)
     intercept(vm.session, "request", before=vm.merge, when=lambda op, *_: isinstance(op, WriteMany))
-    assert await SpanMerger(vm.session, vm.device.writer, 60).merge(0) is MergeOutcome.SKIPPED
+    assert await SpanMerger(vm.session, vm.device._writer, 60).merge(0) is MergeOutcome.SKIPPED
     await vm.check()
 
 
 async def test_owner_observes_the_grace_period_of_a_first_base(vm):
     await vm.discard(0, MiB)
     await vm.write(0, 250 * BLOCK)
-    assert await SpanMerger(vm.session, vm.device.writer, 60).merge(0) is MergeOutcome.COVERED
+    assert await SpanMerger(vm.session, vm.device._writer, 60).merge(0) is MergeOutcome.COVERED
     await vm.merge()
     assert await vm.shape() == (True, 250)
     vm.spans._ages = spans.SequenceAges()

@@ -12,7 +12,7 @@ from tests.support import volume_pair
 def test_demoted_volume_is_readable_and_explains_refused_writes(fs, store, volume):
     path = f"{volume}/file"
     fs.pipe_file(path, b"stored")
-    store.bridge.run(lambda opened: volume_pair.demote(opened, volume))
+    store._bridge.run(lambda opened: volume_pair.demote(opened, volume))
 
     def write():
         with fs.open(path, "wb") as file:

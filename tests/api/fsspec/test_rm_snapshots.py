@@ -33,18 +33,18 @@ class Volume:
         self.run_in_session(register)
 
     def run_daily_job(self) -> None:
-        self.store.bridge.run(lambda store: visit_bucket(store, "v", self.view.volume))
+        self.store._bridge.run(lambda store: visit_bucket(store, "v", self.view.volume))
 
     def is_registered(self) -> bool:
         return self.run_in_session(fetch_expiry_state) is not None
 
     def run_in_session(self, request):
         def run(store):
-            session = store.session("v")
+            session = store._session("v")
             session.volume = self.view.volume
             return request(session, LIMIT_SECONDS)
 
-        return self.store.bridge.run(run)
+        return self.store._bridge.run(run)
 
 
 @pytest.fixture(params=["bucket", "file_tree"])

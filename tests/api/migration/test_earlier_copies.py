@@ -15,7 +15,7 @@ from tests.support.store.migration import describe, fill
 
 
 def list_kept(volume):
-    names = (getattr(snapshot, "record", snapshot).name for snapshot in volume.snapshots())
+    names = (getattr(snapshot, "_record", snapshot).name for snapshot in volume.snapshots())
     return [name for name in names if name.startswith("unverified-") and not name.endswith("-base")]
 
 

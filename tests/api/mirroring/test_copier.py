@@ -96,7 +96,7 @@ async def connect(stores: tuple[aio.Store, aio.Store], kind: str) -> Pair:
     """Create an empty volume in the second store that follows the volume in the first."""
     near, far = stores
     await far._control(far._creation(NAME, kind, None, None, exist_ok=False), SECONDS)
-    pair = Pair(near, far, near.session(NAME, kind), far.session(NAME, kind))
+    pair = Pair(near, far, near._session(NAME, kind), far._session(NAME, kind))
     await volume_roles.follow(pair.mirror, await volume_roles.enable_mirroring(pair.source, SECONDS), SECONDS)
     return pair
 
@@ -404,7 +404,7 @@ async def test_a_demoted_source_is_copied_even_without_its_snapshot(pair: Pair, 
 
 async def test_an_unrelated_source_is_refused(pair: Pair, bucket: aio.Bucket) -> None:
     await pair.near.create_bucket("other")
-    other = pair.near.session("other")
+    other = pair.near._session("other")
     await volume_roles.enable_mirroring(other, SECONDS)
     for source, mirror in ((other, pair.mirror), (pair.mirror, pair.source)):
         with pytest.raises(PreconditionFailed, match="Cannot copy"):

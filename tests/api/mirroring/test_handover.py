@@ -25,7 +25,7 @@ def stores(monkeypatch) -> dict[str, aio.Store]:
 
     @asynccontextmanager
     async def connect_peer(name, *_):
-        yield opened[name].cluster_session()
+        yield opened[name]._cluster
 
     monkeypatch.setattr(operations, "connect_peer", connect_peer)
     monkeypatch.setattr("blockstore.mirroring.sites.operations.connect_peer", connect_peer)
@@ -38,9 +38,7 @@ async def open_site(stores, path, peer: str) -> AsyncIterator[aio.Store]:
     with one_shot_command():
         async with aio.open(path) as stores[path.name]:
             await stores[path.name].create_bucket("unrelated")
-            await mirror_control.add_peer(
-                stores[path.name].cluster_session(), peer, "tcp://x:1", b"", SECONDS
-            )
+            await mirror_control.add_peer(stores[path.name]._cluster, peer, "tcp://x:1", b"", SECONDS)
             yield stores[path.name]
 
 
@@ -72,7 +70,7 @@ async def test_volume_without_a_record_deposes_no_peer(sites, is_released_client
     await munich.promote("data")
     await put(munich, b"production")
     if is_released_client:
-        await pair_driver.force_promote(berlin.session("data"))
+        await pair_driver.force_promote(berlin._session("data"))
     else:
         await berlin.promote("data", force=True)
         assert await berlin.role("data") is None
@@ -93,9 +91,9 @@ async def test_mirror_continues_after_canceled_demotions(sites) -> None:
     await munich.promote("data")
     with pytest.raises(PreconditionFailed):
         await berlin.cancel_demotion("data")
-    role = await volume_roles.fetch_role(berlin.session("data"), SECONDS)
+    role = await volume_roles.fetch_role(berlin._session("data"), SECONDS)
     with pytest.raises(PreconditionFailed):  # as for a command that checked before the handover
-        await volume_roles.resume(berlin.session("data"), role.published, SECONDS)
+        await volume_roles.resume(berlin._session("data"), role.published, SECONDS)
     assert (await shown(berlin), await shown(munich)) == (("demoted", b"3"), ("primary", b"3"))
     assert [status.diverged for status in await munich.mirrors()] == [()]
 
@@ -156,7 +154,7 @@ async def test_mirror_in_a_third_store_replaces_only_a_lost_one(sites, stores, t
     berlin, munich = sites
     await berlin.add_mirror("data", peer="munich")
     async with open_site(stores, tmp_path / "hamburg", "berlin") as hamburg:
-        session = berlin.session("data")
+        session = berlin._session("data")
         await mirror_control.record_report(session, MirrorReport(1.0, "primary", "mirror"), SECONDS)
         with pytest.raises(AlreadyExists):
             await hamburg.add_mirror("data", peer="berlin")
@@ -176,9 +174,9 @@ async def test_switchover_reports_what_it_leaves_behind(sites) -> None:
     await put(berlin, b"uncopied")
     result = await berlin.demote_all()
     assert (result.succeeded, list(result.skipped)) == (("data",), ["unrelated"])
-    assert await operations.find_live_sources(munich.cluster_session(), ["data"]) == {"data": "demoted"}
+    assert await operations.find_live_sources(munich._cluster, ["data"]) == {"data": "demoted"}
     await munich.sync_mirror("data")
-    assert await operations.find_live_sources(munich.cluster_session(), ["data"]) == {}
+    assert await operations.find_live_sources(munich._cluster, ["data"]) == {}
 
 
 async def test_snapshot_of_the_mirror_keeps_its_name(sites) -> None:

@@ -23,7 +23,7 @@ from tests.api.mirroring.test_copier import NAME, SECONDS, Pair, connect, dump, 
 
 
 def pair_of(near: aio.Store, far: aio.Store) -> Pair:
-    return Pair(near, far, near.session(NAME, "bucket"), far.session(NAME, "bucket"))
+    return Pair(near, far, near._session(NAME, "bucket"), far._session(NAME, "bucket"))
 
 
 async def delete_source_snapshots(pair: Pair) -> None:
@@ -69,7 +69,7 @@ async def test_a_restored_source_is_refused_until_the_mirror_is_copied_anew(pair
     with pytest.raises(PreconditionFailed, match="older copy"):
         await promote(pair.source, pair.mirror, window=Window())
     await pair.far.create_bucket("anew")
-    anew = pair.far.session("anew", "bucket")
+    anew = pair.far._session("anew", "bucket")
     await form_pair(pair.source, anew)
     await sync_pair(pair.source, anew, window=Window())
     assert await dump(anew) == await dump(pair.source)
@@ -171,7 +171,7 @@ async def test_a_kept_state_is_not_compared_with_itself(pair: Pair) -> None:
     await volume_roles.follow(pair.mirror, await volume_roles.fetch_role(pair.source, SECONDS), SECONDS)
     await pair.interrupt(1)
     with pytest.raises(PreconditionFailed):
-        await fetch_kept_state(pair.far.cluster_session(), NAME, "")
+        await fetch_kept_state(pair.far._cluster, NAME, "")
     await pair.cycle()
-    kept = await fetch_kept_state(pair.far.cluster_session(), NAME, "")
+    kept = await fetch_kept_state(pair.far._cluster, NAME, "")
     assert kept[1].startswith("unverified-")

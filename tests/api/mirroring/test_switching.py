@@ -42,7 +42,7 @@ async def promote(peer: VolumeSession, local: VolumeSession) -> None:
 async def mirror(store: aio.Store, kind: str) -> tuple[VolumeSession, VolumeSession]:
     """Make `b` a complete mirror of `a`, and return both sessions."""
     await store._control(store._creation("b", kind, None, None, exist_ok=False), SECONDS)
-    a, b = store.session("a", kind), store.session("b", kind)
+    a, b = store._session("a", kind), store._session("b", kind)
     await form_pair(a, b)
     with pytest.raises(PreconditionFailed):
         await force_promote(b)
@@ -219,7 +219,7 @@ async def test_promotion_removes_only_copied_locks(store: aio.Store, is_forced: 
         await take_lock(session, HeldLock(MOUNTS, holder, ""), 0, 1, exclusive=True, wait=0)
 
     await store.create_file_tree("a")
-    await lock(store.session("a", "tree"), 1)
+    await lock(store._session("a", "tree"), 1)
     a, b = await mirror(store, "tree")
     await demote(a)
     await (force_promote(b) if is_forced else promote(a, b))
@@ -234,7 +234,7 @@ async def test_unrelated_volumes_are_never_paired(store: aio.Store) -> None:
     _, b = await mirror(store, "bucket")
     await store.delete_bucket("a")
     await store.create_bucket("a")
-    recreated = store.session("a")
+    recreated = store._session("a")
     with pytest.raises(AlreadyExists):
         await form_pair(recreated, b)
     for _ in range(2):

@@ -69,7 +69,7 @@ async def test_adjacent_pipelined_writes_are_all_stored(connect, store):
     await client.write_together(*((at, value[at : at + 256 * KiB]) for at in range(0, len(value), 256 * KiB)))
     assert await client.read(0, len(value)) == value
     # The last span was never filled.
-    assert (await fetch_span(store.session("vm", "block"), 0, 2, None)).base is None
+    assert (await fetch_span(store._session("vm", "block"), 0, 2, None)).base is None
 
 
 async def test_data_and_holes(connect):

@@ -60,12 +60,12 @@ async def device(store):
 
 
 async def merge(store, device, span=0, is_grace_over=False, **hooks):
-    merger = SpanMerger(FaultySession(store.session("vm", "block"), **hooks), device.writer, 60)
+    merger = SpanMerger(FaultySession(store._session("vm", "block"), **hooks), device._writer, 60)
     return await merger.merge(span, is_grace_over=is_grace_over) is not MergeOutcome.SKIPPED
 
 
 async def keys_of(store, span=0):
-    return await fetch_span(store.session("vm", "block"), 0, span, None)
+    return await fetch_span(store._session("vm", "block"), 0, span, None)
 
 
 async def wait_until_merged(store):
@@ -100,7 +100,7 @@ async def test_gateway_merges_after_its_client_has_left(store, tmp_path, monkeyp
 
     monkeypatch.setattr(SpanMerger, "merge", merge_later)
     device = await store.create_block_device("vm", SIZE)
-    session = store.session("vm", "block")
+    session = store._session("vm", "block")
     async with nbd_gateway(store, tmp_path / "gateway") as connect:
         client = await connect("vm")
         await client.write(0, MOST)
@@ -116,12 +116,12 @@ async def test_gateway_merges_after_its_client_has_left(store, tmp_path, monkeyp
 async def test_merging_after_a_release_ends_with_a_takeover(store, device, monkeypatch, is_taken_over):
     monkeypatch.setattr(span_merge, "BURST_IDLE_SECONDS", 0)
     monkeypatch.setattr(span_merge, "GRACE_SECONDS", 0)
-    session, tasks = store.session("vm", "block"), []
+    session, tasks = store._session("vm", "block"), []
     merger = BackgroundMerger(session, tasks.append)
-    merger.note_write(device.writer, 0, len(MOST))
-    await claims.release_claim(session, device.writer.token, None)
-    device.writer.mark_taken_over("vm")
-    merger.note_release(device.writer)
+    merger.note_write(device._writer, 0, len(MOST))
+    await claims.release_claim(session, device._writer.token, None)
+    device._writer.mark_taken_over("vm")
+    merger.note_release(device._writer)
     successor = await store.block_device("vm", writable=is_taken_over)
     use = await fetch_use(session, None)
     await tasks.pop()()
@@ -135,7 +135,7 @@ async def test_older_client_finds_the_data_of_a_span_that_gets_its_first_base(st
     op = ListKeys(block.SPAN_PREFIX, b"", b"", 1000, 0, block.block_key(0, 0), end=block.SPANS_END)
     for _ in range(2):
         assert await merge(store, device)
-        page = await store.session("vm", "block").fetch_page(op, None)
+        page = await store._session("vm", "block").fetch_page(op, None)
         assert sum(entry.size for entry in page.entries) == len(MOST)
     base = (await keys_of(store)).base
     assert await merge(store, device, is_grace_over=True)
@@ -193,9 +193,9 @@ async def test_write_during_the_upload_survives(store, device):
 
 async def test_write_waits_for_the_commit(store, device):
     async def commit(send):
-        turn = device.writer.scheduler.enter(0, 4 * KiB)
+        turn = device._writer.scheduler.enter(0, 4 * KiB)
         is_running = turn.is_running
-        device.writer.scheduler.remove(turn, in_doubt=False)
+        device._writer.scheduler.remove(turn, in_doubt=False)
         assert not is_running
         return await send()
 
@@ -218,13 +218,13 @@ async def test_full_store_leaves_no_doubt(store, device):
 
     with pytest.raises(errors.NoSpace):
         await merge(store, device, after_upload=refuse)
-    assert device.writer.scheduler.is_certain
+    assert device._writer.scheduler.is_certain
 
 
 async def test_late_lookup_does_not_expose_the_old_base(store, device):
     await device.write(0, b"o" * MiB)
     await device.write(0, MOST)
-    session, cache, part = store.session("vm", "block"), device.writer.map, block.span_range_of(0, 4 * KiB)
+    session, cache, part = store._session("vm", "block"), device._writer.map, block.span_range_of(0, 4 * KiB)
     old_base = (await session.fetch_entry(block.span_key(0), 0, None)).extents
     cache.clear()
 
@@ -242,7 +242,7 @@ async def test_late_lookup_does_not_expose_the_old_base(store, device):
 
 async def test_listing_finds_a_base_that_is_merged_between_two_pages(store, device):
     await device.write(MiB, MOST)
-    session = store.session("vm", "block")
+    session = store._session("vm", "block")
     _, start = await reading.fetch_versions(session, 0, block.span_key(0), block.SPANS_END, None, 255)
     assert await merge(store, device, 1)
     assert await merge(store, device, 1, is_grace_over=True)

@@ -10,7 +10,7 @@ from tests.support import volume_pair
 
 
 def test_an_incomplete_mirror_never_looks_empty(store, store_path, bucket, s3, send_signed):
-    store.bridge.run(lambda opened: volume_pair.create_mirror(opened, bucket.name, "incomplete"))
+    store._bridge.run(lambda opened: volume_pair.create_mirror(opened, bucket.name, "incomplete"))
     for request in ("GET ", "GET ?list-type=2", "GET ?versions", "GET /key", "HEAD /key", "GET /key?tagging"):
         method, path = request.split(" ")
         assert send_signed(method, f"/incomplete{path}").status == 503, request

@@ -12,7 +12,7 @@ def test_mirror_serves_reads_and_refuses_writes(store, store_path, bucket, s3, s
     for name in (b"first", b"second"):
         etag = s3.put_object(Bucket=bucket.name, Key="key", Body=name)["ETag"]
         if name == b"first":
-            store.bridge.run(lambda opened: volume_pair.create_mirror(opened, bucket.name, "copy"))
+            store._bridge.run(lambda opened: volume_pair.create_mirror(opened, bucket.name, "copy"))
         volume_pair.run(store_path, volume_pair.copy, bucket.name, "copy")
         response = s3.get_object(Bucket="copy", Key="key")
         assert (response["ETag"], response["Body"].read()) == (etag, name)
@@ -30,7 +30,7 @@ def test_mirror_serves_reads_and_refuses_writes(store, store_path, bucket, s3, s
 
 def test_cleanup_leaves_the_uploads_of_a_demoted_bucket(store, bucket, s3, caplog):
     upload = s3.create_multipart_upload(Bucket=bucket.name, Key="key")["UploadId"]
-    store.bridge.run(lambda opened: volume_pair.demote(opened, bucket.name))
-    store.bridge.run(lambda opened: delete_abandoned_uploads(opened, BucketCache(opened), older_than_s=-60))
+    store._bridge.run(lambda opened: volume_pair.demote(opened, bucket.name))
+    store._bridge.run(lambda opened: delete_abandoned_uploads(opened, BucketCache(opened), older_than_s=-60))
     assert [each["UploadId"] for each in s3.list_multipart_uploads(Bucket=bucket.name)["Uploads"]] == [upload]
     assert "upload_cleanup_failed" not in caplog.text

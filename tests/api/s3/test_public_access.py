@@ -64,8 +64,8 @@ def is_public(s3, name):
 def store_setting(store_path, name, setting, value, *, is_disabled):
     async def change():
         async with aio.open(store_path) as store:
-            volume = (await store.bucket(name)).view.volume
-            cluster = store.cluster_session()
+            volume = (await store.bucket(name))._view.volume
+            cluster = store._cluster
             await set_bucket_setting(cluster, name, volume, setting, value, None, is_disabled=is_disabled)
 
     trio.run(change)

@@ -37,7 +37,7 @@ class Mirror:
         self.transfer(2_000, a=b"newer", added=b"1", more=b"2", gone=None)
 
     def run(self, function: Any, *args: Any, name: str = "copy") -> Any:
-        return self.store.bridge.run(lambda store: function(store.session(name), *args, T))
+        return self.store._bridge.run(lambda store: function(store._session(name), *args, T))
 
     def transfer(self, until: int, **values: bytes | None) -> None:
         self.run(roles.begin_transfer, until)
@@ -91,7 +91,7 @@ def test_readers_see_only_the_published_state(mirror: Mirror) -> None:
 
 def test_incomplete_first_copy_reports_no_key_as_missing(store: Any) -> None:
     bucket = store.create_bucket("copy")
-    store.bridge.run(lambda client: roles.follow(client.session("copy"), RoleState("primary", 7, 1), T))
+    store._bridge.run(lambda client: roles.follow(client._session("copy"), RoleState("primary", 7, 1), T))
     for look_up in [bucket.exists, bucket.stat, bucket.get] * 3:
         with pytest.raises(blockstore.BlockStoreError, match="first copy") as raised:
             look_up("a")
@@ -179,11 +179,11 @@ def test_frozen_volumes_stay_readable_until_thawed(store: Any) -> None:
     device.write(0, b"block")
     device.flush()
     for name, kind in (("home", "tree"), ("disk", "block")):
-        store.bridge.run(lambda opened, name=name, kind=kind: roles.freeze(opened.session(name, kind), T))
+        store._bridge.run(lambda opened, name=name, kind=kind: roles.freeze(opened._session(name, kind), T))
     assert (tree.read("/file"), device.read(0, 5)) == (b"text", b"block")
     with pytest.raises(ReadOnlyVolume):
         tree.write("/file", b"other")
     with pytest.raises(ReadOnlyVolume):
         device.write(0, b"other")
-    store.bridge.run(lambda opened: roles.thaw(opened.session("home", "tree"), T))
+    store._bridge.run(lambda opened: roles.thaw(opened._session("home", "tree"), T))
     tree.write("/file", b"other")

@@ -8,6 +8,7 @@ import time
 
 import pytest
 
+from blockstore.api.internal import run_on_tree
 from blockstore.codec.messages import ADD, ListKeys
 from blockstore.errors import DeadlineExceeded
 from blockstore.models.tree import (
@@ -23,6 +24,7 @@ from blockstore.models.tree import (
 from blockstore.models.tree_rules import TreeTransaction
 from blockstore.trees import context
 from blockstore.trees.atomic_write import NewTreeEntry
+from blockstore.trees.inode_numbers.allocation import allocate_number
 from blockstore.trees.storage import commit
 from tests.support.waiting import LIMIT_SECONDS
 
@@ -33,7 +35,7 @@ def damage(tree, *changes) -> None:
     change = TreeTransaction()
     for make in changes:
         make(change)
-    tree._run(lambda async_tree: commit(async_tree.session, change, LIMIT_SECONDS))
+    tree._run(lambda async_tree: commit(async_tree._session, change, LIMIT_SECONDS))
 
 
 def test_tree_is_consistent_after_normal_use(tree) -> None:
@@ -122,7 +124,7 @@ def test_repair_keeps_data_that_an_orphan_shares_with_a_file(tree) -> None:
         file.write(b"1" * 2 * MIB)
     tree.link("/f", "/g")  # A repair does not copy a hard-linked file to a new number.
     key = inode_key(tree.stat("/f").st_ino)
-    page = tree._run(lambda async_tree: async_tree.session.fetch_page(ListKeys(prefix=key), LIMIT_SECONDS))
+    page = tree._run(lambda async_tree: async_tree._session.fetch_page(ListKeys(prefix=key), LIMIT_SECONDS))
     data = decode_inode(page.entries[0].meta, "/f").data
     damage(tree, lambda change: change.put(orphan_key(77), Inode(77, 0o100644, size=2 * MIB, data=data)))
     tree.check(repair=True, offline=True)
@@ -165,7 +167,7 @@ def test_lost_commit_response_loses_no_data(tree, monkeypatch: pytest.MonkeyPatc
         raise DeadlineExceeded("nobody has answered")
 
     content = b"1" * (3 * MIB)
-    tree._run(lambda async_tree: async_tree.new_number(5.0))  # Reserve inode numbers in advance.
+    run_on_tree(tree, lambda live: allocate_number(live, 5.0))  # Reserve inode numbers in advance.
     monkeypatch.setattr(context, "commit", commit_unheard)
     for write in (lambda: tree.write("/a", content), lambda: _put(tree, "/b", content)):
         with pytest.raises(DeadlineExceeded):
@@ -174,6 +176,6 @@ def test_lost_commit_response_loses_no_data(tree, monkeypatch: pytest.MonkeyPatc
 
 
 def _put(tree, path: str, content: bytes) -> None:
-    with tree.whole_file() as file:
+    with tree._whole_file() as file:
         file.write(0, content)
         file.put(path, NewTreeEntry("", 0o600, 0, 0, 1, 1, {}, 0, b""), len(content))

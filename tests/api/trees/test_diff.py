@@ -135,12 +135,12 @@ def test_rmtree_removes_many_files_in_few_requests(tree) -> None:
         nonlocal n_removed
         n_removed += n_names
 
-    sequence = tree._run(lambda async_tree: async_tree.session.request(VolumeInfo(), LIMIT_SECONDS)).facts[
+    sequence = tree._run(lambda async_tree: async_tree._session.request(VolumeInfo(), LIMIT_SECONDS)).facts[
         "sequence"
     ]
     tree.rmtree("/a", count)
     assert (
-        tree._run(lambda async_tree: async_tree.session.request(VolumeInfo(), LIMIT_SECONDS)).facts[
+        tree._run(lambda async_tree: async_tree._session.request(VolumeInfo(), LIMIT_SECONDS)).facts[
             "sequence"
         ]
         - sequence

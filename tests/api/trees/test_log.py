@@ -36,7 +36,7 @@ def test_log_shows_creation_change_and_deletion(tree) -> None:
     tree.write("/f", b"1")  # A new file with the same content as the first.
     assert seen("/f")[:2] == [(1, True, 0, "", ""), (None, False, 1, "d", "d")]
     assert [version.first_taken for version in tree.log("/f")][1:] == [
-        next(snapshot.record.created for snapshot in tree.snapshots() if snapshot.snapshot_name == name)
+        next(snapshot._record.created for snapshot in tree.snapshots() if snapshot.snapshot_name == name)
         for name in ("d", "c", "a")
     ]
     assert seen("/") == [

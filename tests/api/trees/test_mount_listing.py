@@ -112,7 +112,7 @@ def test_caches_of_deleted_snapshots_are_freed(tmp_path: Path) -> None:
             mounted = MountState(context_of(tree))
             snapshots, caches = SnapshotDirectories(mounted), {}
             for name in ("deleted", "kept"):
-                sequence = (await tree.snapshot(name)).record.sequence
+                sequence = (await tree.snapshot(name))._record.sequence
                 caches[name] = weakref.ref(await snapshots.fetch_access(sequence))
             await tree.delete_snapshot("deleted")
             entries = await snapshots.list_entries(mounted.nodes.note_snapshot_list(mounted.nodes.root))

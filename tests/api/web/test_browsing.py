@@ -74,7 +74,7 @@ def test_folder_marker_is_not_listed_as_file(served, editor, name):
 
 def test_incomplete_multipart_upload_is_hidden(served, editor, name):
     served.bucket(name, {"file": b""})
-    served.do(MultipartUploads(served.store.session(name), time.time).begin, "unfinished", {})
+    served.do(MultipartUploads(served.store._session(name), time.time).begin, "unfinished", {})
     for query in ("", "?from=%00"):
         assert editor.get(f"/b/{name}/{query}").links("name") == [f"/b/{name}/file"]
 

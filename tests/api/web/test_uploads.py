@@ -65,7 +65,7 @@ def test_concurrently_created_file_is_not_replaced(served, editor, name, monkeyp
 
 def test_large_upload_is_streamed(served, editor, name, monkeypatch):
     bucket, half = served.bucket(name), random.Random(1).randbytes(5 * MiB)
-    written, write_extents = threading.Event(), type(served.store.session(name)).write_extents
+    written, write_extents = threading.Event(), type(served.store._session(name)).write_extents
 
     async def noting(*arguments):
         extents = await write_extents(*arguments)
@@ -77,7 +77,7 @@ def test_large_upload_is_streamed(served, editor, name, monkeypatch):
         assert written.wait(LIMIT_SECONDS)
         yield half + b"\r\n" + END
 
-    monkeypatch.setattr(type(served.store.session(name)), "write_extents", noting)
+    monkeypatch.setattr(type(served.store._session(name)), "write_extents", noting)
     assert editor.post(f"/b/{name}/", body()).status == 200
     assert served.do(bucket.get, "large") == half + half
 

@@ -140,7 +140,7 @@ def test_every_backup_restores_what_was_written(command, repository, tmp_path, m
                 model.content = saved
             elif event == "drop snapshots":
                 for snapshot in model.open(store).snapshots():
-                    model.open(store).delete_snapshot(getattr(snapshot, "record", snapshot).name)
+                    model.open(store).delete_snapshot(getattr(snapshot, "_record", snapshot).name)
             assert model.read(model.open(store)) == model.content, (step, event)
             write_and_back_up()
 

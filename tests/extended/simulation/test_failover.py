@@ -36,8 +36,8 @@ class FailoverScenario:
 
     async def pick_owner(self, *, is_leader: bool) -> tuple[SimNode, Bucket]:
         leader = (await self.store.status()).leader
-        bucket = self.rng.choice([b for b in self.buckets if (b.view.owner == leader) == is_leader])
-        return self.cluster.node(bucket.view.owner), bucket
+        bucket = self.rng.choice([b for b in self.buckets if (b._view.owner == leader) == is_leader])
+        return self.cluster.node(bucket._view.owner), bucket
 
     def epochs(self) -> set[tuple[int, int]]:
         """Return every pair of volume and epoch that some node knows."""

@@ -23,7 +23,7 @@ def test_keys_not_reported_by_watch_are_unchanged(seed: int) -> None:
     async def script(case: SimScenario) -> None:
         await case.settled()
         cluster = case.cluster
-        session, other = (case.store.session("x", "bucket") for _ in range(2))
+        session, other = (case.store._session("x", "bucket") for _ in range(2))
 
         async def write() -> None:
             bucket = await case.store.bucket("x")

@@ -98,7 +98,7 @@ def test_repository_inside_the_store_or_volume_is_refused(
 def test_question_counts_unfinished_uploads(site: BackupSite) -> None:
     with blockstore.open(site.directory / "old") as store:
         store.create_bucket("cold").put("x", b"")
-        store.bridge.run(
-            lambda opened: MultipartUploads(opened.session("cold", "bucket"), float).begin("a", {})
+        store._bridge.run(
+            lambda opened: MultipartUploads(opened._session("cold", "bucket"), float).begin("a", {})
         )
     assert "unfinished uploads (1)" in run(site, "create", "cold", site.path, code=64)

@@ -144,7 +144,7 @@ def test_concurrent_change_stops_the_deletion(
     fill(harness.store, "bucket", "cold")
     cold = harness.store.bucket("cold")
     actions = {
-        "cancel": lambda: change_record(harness.store.bridge, "forget", harness.store.archives()[0]),
+        "cancel": lambda: change_record(harness.store._bridge, "forget", harness.store.archives()[0]),
         "clone": lambda: cold.clone("v1", "child"),
         "snapshot": lambda: cold.snapshot("v3"),
         "write": lambda: (harness.volume("cold").run(lambda session: thaw(session, 30)), cold.put("e", b"1")),
@@ -166,7 +166,7 @@ def test_late_cancellation_keeps_the_finished_archive(harness: BackupHarness) ->
     [unfinished] = harness.store.archives()
     finished = archive(harness, "photos")
     with pytest.raises(errors.PreconditionFailed):
-        change_record(harness.store.bridge, "forget", unfinished)
+        change_record(harness.store._bridge, "forget", unfinished)
     assert harness.store.archives() == [finished]
 
 

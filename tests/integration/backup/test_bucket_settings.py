@@ -23,15 +23,15 @@ def change(site: BackupSite, **values: str | None) -> None:
 
         async def work(opened) -> None:
             for name, value in values.items():
-                await set_bucket_setting(opened.cluster_session(), "docs", volume, name, value, None)
+                await set_bucket_setting(opened._cluster, "docs", volume, name, value, None)
 
-        store.bridge.run(work)
+        store._bridge.run(work)
 
 
 def values_of(site: BackupSite, store: str, bucket: str = "docs") -> dict[str, str]:
     with blockstore.open(site.directory / store) as opened:
         [view] = [view for view in opened.buckets() if view.name == bucket]
-        settings = BackupVolume(opened.bridge, view).fetch_settings()
+        settings = BackupVolume(opened._bridge, view).fetch_settings()
     return {setting.name: setting.value for setting in settings}
 
 

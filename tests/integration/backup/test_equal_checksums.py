@@ -62,7 +62,7 @@ def test_backup_stores_a_new_value_with_an_equal_checksum(command, store, reposi
     relabel(1)
     back_up(command, repository)
     for snapshot in () if keeps_snapshot else volume.snapshots():
-        volume.delete_snapshot(snapshot.record.name if kind == "tree" else snapshot.name)
+        volume.delete_snapshot(snapshot._record.name if kind == "tree" else snapshot.name)
     relabel(2)
     back_up(command, repository)
     assert restored_image(command, repository, kind) == image(2)

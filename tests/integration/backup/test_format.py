@@ -51,7 +51,7 @@ def test_independent_reader_restores_devices_and_trees(harness: BackupHarness, t
     (source / "large").write_bytes(rng.randbytes(3 * MiB + 7))
     harness.store.create_file_tree("home").copy_in(source, "/in")
     for view in (*harness.store.block_devices(), *harness.store.file_trees()):
-        BackupRun(BackupVolume(harness.store.bridge, view), harness.repository).execute()
+        BackupRun(BackupVolume(harness.store._bridge, view), harness.repository).execute()
         command = [sys.executable, "-I", str(READER), str(harness.directory), SECRET, view.name]
         subprocess.run([*command, str(tmp_path / view.name)], check=True)
     assert (tmp_path / "disk").read_bytes() == device.read(0, device.size)

@@ -203,7 +203,7 @@ def test_scheduled_prune_keeps_the_newest_intact_version(harness):
 def count_stored_bytes(store):
     """Return the bytes of all distinct values that the only volume and its snapshots refer to."""
     [view] = (*store.buckets(), *store.file_trees(), *store.block_devices())
-    volume, extents = BackupVolume(store.bridge, view), set()
+    volume, extents = BackupVolume(store._bridge, view), set()
     for at in (0, *(snapshot.sequence for snapshot in volume.snapshots())):
         keys = [entry.key for page in volume.entries(at, b"") for entry in page]
         for found in volume.run(lambda session, keys=keys, at=at: session.look_up_locations(keys, at, 60)):

@@ -153,7 +153,7 @@ def test_rules_without_a_control_record_are_shown_as_unconfirmed(days: Days, sit
         bucket = store.create_bucket("docs")
         bucket.put("x", DATA)
         value = encode_rules(to_stored(RULES))
-        volume = BackupVolume(store.bridge, store.buckets()[0])
+        volume = BackupVolume(store._bridge, store.buckets()[0])
         volume.run(lambda session: change_setting(session, "expiry", value, 30.0))
         days.advance(3)
         assert_rules_are_disabled(bucket)

@@ -43,15 +43,15 @@ def test_only_writers_on_a_second_node_wait(node, tree) -> None:
 
 def test_new_pod_on_a_fenced_node_gets_a_new_mount(node, store, tree) -> None:
     async def expire_lock(opened) -> None:
-        session, change = opened.tree_of(view).session, TreeTransaction()
+        session, change = opened._tree_of(view)._session, TreeTransaction()
         _, lock = await fetch_lock_entries(session, lock_prefix(WRITING_NODE))
         change.drop(lock.key)
         await commit(session, change, LIMIT_SECONDS)
 
-    view = tree.view
+    view = tree._view
     node.stage(tree.name, ONCE)
     old = node.publish(tree.name, "old", ONCE)
-    store.bridge.run(expire_lock)
+    store._bridge.run(expire_lock)
     wait_until(lambda: "Another node" in node.stats(tree.name, old).volume_condition.message)
     (node.publish(tree.name, "new", ONCE) / "file").write_bytes(b"new")
     node.publish(tree.name, "old", ONCE)

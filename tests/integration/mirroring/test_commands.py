@@ -126,8 +126,8 @@ def test_peer_add_stores_no_ca_key_and_warns_of_other_roles(sites, tmp_path, cap
     assert ("credential create NAME --role mirror" in output.err) == (role != "mirror")
 
     with blockstore.open(location) as store:
-        access = store.bridge.run(
-            lambda opened: control_requests.fetch_peer_access(opened.cluster_session(), "berlin", 60)
+        access = store._bridge.run(
+            lambda opened: control_requests.fetch_peer_access(opened._cluster, "berlin", 60)
         )
     stored = parse_bundle(access.credential, "of the peer")
     assert (stored.key, stored.ca_key) == (issued.key, "")
@@ -204,7 +204,7 @@ def test_sync_clears_one_way_once_the_peer_has_the_mirror(sites, run_local, tmp_
         await control_requests.record_report(await opened._find_session("both", 60), report, 60)
 
     async def add_record(opened) -> None:
-        await control_requests.add_peer(opened.cluster_session(), "back", sites[1].location, b"", 60)
+        await control_requests.add_peer(opened._cluster, "back", sites[1].location, b"", 60)
         await control_requests.add_mirror(await opened._find_session("both", 60), "back", "both", 60)
 
     def is_one_way_after_sync() -> bool:
@@ -215,9 +215,9 @@ def test_sync_clears_one_way_once_the_peer_has_the_mirror(sites, run_local, tmp_
         there.create_bucket("both")
         run_local("mirror add both --peer berlin --every 1h")
         with one_shot_command(), blockstore.open(tmp_path / "store") as store:
-            store.bridge.run(report_one_way)
+            store._bridge.run(report_one_way)
         assert is_one_way_after_sync()
-        there.bridge.run(add_record)
+        there._bridge.run(add_record)
         assert not is_one_way_after_sync()
         there.remove_mirror("both")
         there.remove_peer("back")

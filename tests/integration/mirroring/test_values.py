@@ -65,7 +65,7 @@ class Source:
 
         async def main():
             async with blockstore.aio.open(self.harness.directory.with_name("store")) as store:
-                return await work(store.session("photos"))
+                return await work(store._session("photos"))
 
         return trio.run(main)
 

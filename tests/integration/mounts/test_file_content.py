@@ -146,7 +146,7 @@ def test_punching_large_hole_writes_no_zeros(store: blockstore.Store, here: Path
     tree = store.file_tree("home")
     number = tree.stat(f"/{here.name}/f").st_ino
     page = tree._run(
-        lambda async_tree: async_tree.session.fetch_page(ListKeys(prefix=span_prefix(number)), LIMIT_SECONDS)
+        lambda async_tree: async_tree._session.fetch_page(ListKeys(prefix=span_prefix(number)), LIMIT_SECONDS)
     )
     spans = {span_of(entry.key) for entry in page.entries if not is_block(entry.key)}
     assert spans == {1, 5}, "fully punched spans must be removed"
@@ -172,7 +172,7 @@ def test_copy_file_range_shares_stored_data(store: blockstore.Store, here: Path)
     content = random.Random(1).randbytes((9 << 20) + 12_345)
     (here / "source").write_bytes(content)
     tree = store.file_tree("home")
-    before = tree._run(lambda async_tree: async_tree.session.request(VolumeInfo(), LIMIT_SECONDS)).facts[
+    before = tree._run(lambda async_tree: async_tree._session.request(VolumeInfo(), LIMIT_SECONDS)).facts[
         "stored_bytes"
     ]
     with (here / "source").open("rb") as source, (here / "copy").open("wb") as copy:
@@ -182,7 +182,7 @@ def test_copy_file_range_shares_stored_data(store: blockstore.Store, here: Path)
     assert copied == len(content)
     is_right = (here / "copy").read_bytes() == content
     assert is_right
-    after = tree._run(lambda async_tree: async_tree.session.request(VolumeInfo(), LIMIT_SECONDS)).facts[
+    after = tree._run(lambda async_tree: async_tree._session.request(VolumeInfo(), LIMIT_SECONDS)).facts[
         "stored_bytes"
     ]
     assert after - before < 1 << 20

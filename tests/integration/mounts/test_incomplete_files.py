@@ -95,7 +95,7 @@ class Site:
         file, directory = self.write(name, os.O_TRUNC), (self.path / name).parent.stat().st_ino
         change = TreeTransaction()  # ends the directory's lease, as its expiry would
         change.take(inode_key(directory), inode_key(directory), ((WRITES, SET, 0),))
-        self.tree._run(lambda tree: commit(tree.session, change, LIMIT_SECONDS))
+        self.tree._run(lambda tree: commit(tree._session, change, LIMIT_SECONDS))
         return file
 
     @contextmanager

@@ -254,7 +254,7 @@ def test_name_taken_by_older_client_fails_on_close(
     os.write(file, b"mine")
     change = TreeTransaction()
     change.put(entry_key(here.stat().st_ino, b"x"), Inode(77, 0o100644, size=6, data=77), b"theirs")
-    tree._run(lambda async_tree: commit(async_tree.session, change, LIMIT_SECONDS))
+    tree._run(lambda async_tree: commit(async_tree._session, change, LIMIT_SECONDS))
     with pytest.raises(FileExistsError):
         os.close(file)
     assert os.listdir(here) == ["x"]
@@ -444,7 +444,7 @@ def test_mount_reclaims_orphans_of_dead_mount(
     change = TreeTransaction()
     week_ago = time.time_ns() - 8 * 86_400 * 10**9
     change.put(orphan_key(77), Inode(77, 0o100644, ctime=week_ago))
-    tree._run(lambda async_tree: commit(async_tree.session, change, LIMIT_SECONDS))
+    tree._run(lambda async_tree: commit(async_tree._session, change, LIMIT_SECONDS))
     assert len(tree.check()[0]) == 1
     here = mount(store_path, "died").directory
     wait_until(lambda: tree.check() == ([], 0))

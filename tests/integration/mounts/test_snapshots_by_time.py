@@ -26,7 +26,7 @@ def take_snapshots(store: blockstore.Store, here: Path, count: int) -> None:
 
 def test_name_is_the_time_in_utc(store: blockstore.Store, here: Path) -> None:
     take_snapshots(store, here, 1)
-    created = store.file_tree("home").at(f"{here.name}-0").record.created
+    created = store.file_tree("home").at(f"{here.name}-0")._record.created
     assert read_versions(here) == {time.strftime("@GMT-%Y.%m.%d-%H.%M.%S", time.gmtime(created)): "0"}
 
 

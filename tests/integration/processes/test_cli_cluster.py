@@ -144,9 +144,9 @@ def scrape_as_table(nodes: list[dict]) -> set[str]:
 
 async def add_failing_mirror(store, name: str) -> None:
     """Pair a bucket with a missing volume of its own cluster."""
-    cluster = store.cluster_session()
+    cluster = store._cluster
     await control_requests.add_peer(cluster, "self", (await store.status()).nodes[0].address, b"", 30)
-    await control_requests.add_mirror(store.session(name, "bucket"), "self", "missing", 30)
+    await control_requests.add_mirror(store._session(name, "bucket"), "self", "missing", 30)
 
 
 def test_scraped_metrics_match_documentation(command: CommandRunner) -> None:
@@ -154,7 +154,7 @@ def test_scraped_metrics_match_documentation(command: CommandRunner) -> None:
     command("put", __file__, "once2:x")
     command("bucket", "set-quota", "once2", "--bytes", "1G", "--objects", "100")
     with blockstore.connect() as store:
-        store.bridge.run(lambda opened: add_failing_mirror(opened, "once2"))
+        store._bridge.run(lambda opened: add_failing_mirror(opened, "once2"))
         store._note_backup_run("/backups", "", 1, "succeeded", "")
     nodes = wait_for(
         lambda: command("node", "list", "--json").json()["nodes"],

@@ -62,7 +62,7 @@ class ShiftedClocks:
 
 
 def fetch_states(store: blockstore.Store) -> tuple[ExpiryState, ...]:
-    return store.bridge.run(lambda opened: _fetch_states(opened.cluster_session(), VolumeId(0), 30))
+    return store._bridge.run(lambda opened: _fetch_states(opened._cluster, VolumeId(0), 30))
 
 
 def list_names(bucket: blockstore.Bucket) -> list[str]:

@@ -13,8 +13,8 @@ def test_client_leaves_a_busy_owner_that_was_replaced(monkeypatch):
 
     async def script(case):
         await case.bucket.put("key", b"old")
-        victim = case.cluster.node(case.bucket.view.owner)
-        monkeypatch.setattr(victim.node.host._owned[case.bucket.view.volume].owner, "handle", refuse)
+        victim = case.cluster.node(case.bucket._view.owner)
+        monkeypatch.setattr(victim.node.host._owned[case.bucket._view.volume].owner, "handle", refuse)
         async with impaired(victim, "blocked bus port"):
             with trio.fail_after(20):
                 await case.bucket.put("key", b"new")

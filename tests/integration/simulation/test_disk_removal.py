@@ -117,7 +117,7 @@ def test_takeover_waits_for_late_disks(n_copies: int) -> None:
 
 def test_missing_disk_is_not_reported_as_empty() -> None:
     async def scenario(client: DiskScenario) -> None:
-        cluster, volume, disk = client.cluster, client.bucket.view.volume, DiskId(2)
+        cluster, volume, disk = client.cluster, client.bucket._view.volume, DiskId(2)
         cluster.unmount(disk)
         await client.wait_for_fact("disk-missing")
         node, chunk = cluster.daemon_of(disk), ChunkId(volume, 1, 1)
@@ -134,7 +134,7 @@ def test_missing_disk_is_not_reported_as_empty() -> None:
 
 def test_returning_disk_learns_fences_and_deletions() -> None:
     async def scenario(client: DiskScenario) -> None:
-        cluster, volume, disk = client.cluster, client.bucket.view.volume, journal_disks(client)[0]
+        cluster, volume, disk = client.cluster, client.bucket._view.volume, journal_disks(client)[0]
         device = cluster.devices[disk]
         cluster.unmount(disk)
         await client.wait_for_fact("disk-missing")
@@ -269,7 +269,7 @@ def test_older_cluster_refuses_removal_and_fences_with_missing_disks(monkeypatch
             await client.store.remove_disk(1, 2)
         with pytest.raises(DiskFailed):
             await node.network.channel(node.backend.address).call(
-                Fence(client.bucket.view.volume, 9, ()), (), node.backend.clock.now() + 5
+                Fence(client.bucket._view.volume, 9, ()), (), node.backend.clock.now() + 5
             )
 
     run_disk_scenario(scenario)

@@ -39,7 +39,7 @@ class ExportedMount:
         assert isinstance(self.state.nodes, ExportedNodeTable)
         self.nodes, self.locator = self.state.nodes, self.state.nodes.locator
         self.dispatcher = ExportDispatcher(self.state, self._fetch_space)
-        self.kernel = SimKernel(self.dispatcher, tree.session)
+        self.kernel = SimKernel(self.dispatcher, tree._session)
 
     async def _fetch_space(self) -> tuple[int, int]:
         return 1 << 40, 1 << 40

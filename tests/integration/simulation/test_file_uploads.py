@@ -14,7 +14,7 @@ from tests.support.simulation.scenario import SimScenario, run
 
 def test_upload_survives_failovers_and_a_long_pause() -> None:
     async def script(case: SimScenario) -> None:
-        uploads = FileUploads(case.store.session("x", "bucket"), trio.current_time)
+        uploads = FileUploads(case.store._session("x", "bucket"), trio.current_time)
         upload = await uploads.try_begin("file")
         assert upload is not None
         values = [random_bytes(200 * KiB + index) for index in range(5)]
@@ -42,7 +42,7 @@ def test_upload_survives_failovers_and_a_long_pause() -> None:
 def test_only_uploads_without_a_recent_part_expire() -> None:
     async def script(case: SimScenario) -> None:
         clock = case.cluster.nodes[0].machine.clock
-        uploads = FileUploads(case.store.session("x", "bucket"), clock.wall)
+        uploads = FileUploads(case.store._session("x", "bucket"), clock.wall)
         dead, slow = await uploads.try_begin("dead"), await uploads.try_begin("slow")
         assert dead is not None
         assert slow is not None
@@ -70,7 +70,7 @@ def test_one_wrong_clock_does_not_expire_a_live_upload(wrong: str, n_days: int) 
     async def script(case: SimScenario) -> None:
         def uploads_of(role: str) -> FileUploads:
             error_seconds = n_days * 86_400 * (role == wrong)
-            return FileUploads(case.store.session("x", "bucket"), lambda: start + error_seconds)
+            return FileUploads(case.store._session("x", "bucket"), lambda: start + error_seconds)
 
         clock = case.cluster.nodes[0].machine.clock
         start = clock.wall()
@@ -90,7 +90,7 @@ def test_one_wrong_clock_does_not_expire_a_live_upload(wrong: str, n_days: int) 
 
 def test_replaced_part_is_neither_read_nor_joined() -> None:
     async def script(case: SimScenario) -> None:
-        uploads = FileUploads(case.store.session("x", "bucket"), trio.current_time)
+        uploads = FileUploads(case.store._session("x", "bucket"), trio.current_time)
         upload = await uploads.try_begin("file")
         assert upload is not None
         part = await uploads.store_part(upload, 1, memoryview(b"mine"))

@@ -95,7 +95,7 @@ def test_hibernation_does_not_lengthen_the_freeze(monkeypatch: pytest.MonkeyPatc
             await bucket.put("key", bucket.name.encode())
         await trio.sleep(8)
         hosts = [node.host for node in case.cluster.running]
-        assert all(any(host.hibernation.is_idle(b.view.volume) for host in hosts) for b in buckets)
+        assert all(any(host.hibernation.is_idle(b._view.volume) for host in hosts) for b in buckets)
         for node in case.cluster.nodes:
             for disk in node.machine.disks.values():
                 disk.more_seconds = ACCESS_SECONDS

@@ -311,7 +311,7 @@ def test_scheduled_snapshots_are_taken_and_expire() -> None:
 
 def test_watches_do_not_wake_a_volume_and_see_the_next_write() -> None:
     async def script(case: SimScenario) -> None:
-        session = case.store.session("x", "bucket")
+        session = case.store._session("x", "bucket")
         since = (await session.request(Watch(0, 0.0), 5.0)).sequence
         for _ in range(5):
             assert not (await session.request(Watch(since, 0.4), 5.0)).keys
@@ -333,7 +333,7 @@ def test_open_data_chunk_and_view_expire_before_hibernation() -> None:
         await case.bucket.put("large", b"\1" * 20 * KiB)  # The client's chunk was sealed in the meantime.
         assert await case.bucket.get("large") == b"\1" * 20 * KiB
         await all_hibernate(case)
-        await case.store.session("x", "bucket").request(ListKeys(limit=1), 5.0)
+        await case.store._session("x", "bucket").request(ListKeys(limit=1), 5.0)
         await case.bucket.delete_many([*VALUES, "large"])
         assert state.has_views
         await all_hibernate(case)
@@ -348,7 +348,7 @@ def test_first_write_waits_for_the_read_lease() -> None:
     async def script(case: SimScenario) -> None:
         service = service_of(case)
         await trio.sleep(2)
-        await case.store.session("x", "bucket").request(Lookup(b"1", want_data=False, want_lease=True), 5.0)
+        await case.store._session("x", "bucket").request(Lookup(b"1", want_data=False, want_lease=True), 5.0)
         until_time = service._read_leases.until
         await trio.sleep(0.1)
         await all_hibernate(case)

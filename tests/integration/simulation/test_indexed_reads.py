@@ -28,9 +28,11 @@ class IndexedClient:
     async def open(self, scenario, store, machine, directory) -> None:
         snapshot = await (await store.file_tree("t")).at("v1")
         plain = snapshot._session
-        self.index = await fetch_entry_index(plain, snapshot.record, directory, 60)
-        session = IndexedTreeSession(plain, snapshot.record.sequence, CachedSnapshotReader(plain, self.index))
-        self.tree, self._machine = aio.FileTree(session, snapshot.view, None, snapshot.record), machine
+        self.index = await fetch_entry_index(plain, snapshot._record, directory, 60)
+        session = IndexedTreeSession(
+            plain, snapshot._record.sequence, CachedSnapshotReader(plain, self.index)
+        )
+        self.tree, self._machine = aio.FileTree(session, snapshot._view, None, snapshot._record), machine
         self.n_requests, self.sent = 0, Counter()
         scenario.cluster.world.spy = self._count
 
@@ -78,7 +80,7 @@ def test_reads_survive_moves_failures_and_deletion(tmp_path) -> None:
     async def script(scenario, tree, client) -> None:
         [file] = tmp_path.iterdir()
         await scenario.store.change_policy("t", "ec(4,2)")
-        owner = scenario.cluster.node(tree.view.owner)
+        owner = scenario.cluster.node(tree._view.owner)
         scenario.cluster.kill(owner, power=True)
         await client.read_epoch()
         scenario.cluster.start(owner)

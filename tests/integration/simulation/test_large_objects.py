@@ -64,7 +64,7 @@ BASE_BYTES = sum(map(len, VALUES.values()))
 
 
 async def has_segments(case: SimScenario, name: str, bucket: str = "x") -> bool:
-    (location,) = await case.store.session(bucket, "bucket").look_up_locations([name.encode()], 0, 20.0)
+    (location,) = await case.store._session(bucket, "bucket").look_up_locations([name.encode()], 0, 20.0)
     return is_segmented(location.entry.extents)
 
 
@@ -85,7 +85,7 @@ class Pipe:
 
 def test_only_objects_beyond_one_version_get_segments_and_older_clients_get_an_error() -> None:
     async def script(case: SimScenario) -> None:
-        session = case.store.session("x", "bucket")
+        session = case.store._session("x", "bucket")
         await case.bucket.put("flat", LARGE[: 5 * EXTENT_BYTES])
         await case.bucket.put("large", Pipe(LARGE))
         assert [await has_segments(case, name) for name in ("flat", "large")] == [False, True]
@@ -111,7 +111,7 @@ def test_failed_and_abandoned_writes_leave_nothing() -> None:
             raise AssertionError
 
     async def script(case: SimScenario) -> None:
-        session = case.store.session("x", "bucket")
+        session = case.store._session("x", "bucket")
         with pytest.raises(PreconditionFailed):
             await case.bucket.put("0", LARGE, if_absent=True)
         with pytest.raises(SourceDisconnected):
@@ -160,7 +160,7 @@ def test_writer_whose_session_expired_writes_the_object_again() -> None:
 
     async def script(case: SimScenario) -> None:
         source = Late(memoryview(LARGE))
-        await case.store.session("x", "bucket").put(b"new", meta(0), source, ANY, 20.0)
+        await case.store._session("x", "bucket").put(b"new", meta(0), source, ANY, 20.0)
         assert (source.n_passes, await case.bucket.get("new")) == (2, LARGE)
 
     run("replicated(1)", 1, script, SMALL_LIMITS)
@@ -219,7 +219,7 @@ def test_cluster_without_segments_refuses_the_first_excess_piece_or_part(
 
         uploads, part = uploads_of(case), LARGE[: 2 * EXTENT_BYTES]
         upload, parts = await upload_of(uploads, "new", part, part, part)
-        other_gateway = MultipartUploads(case.store.session("x", "bucket")._new_sibling(), trio.current_time)
+        other_gateway = MultipartUploads(case.store._session("x", "bucket")._new_sibling(), trio.current_time)
         for gateway, known_size in ((uploads, 1), (other_gateway, 1), (uploads, 0)):
             source = ReusedBufferSource(part)
             with pytest.raises(InvalidRequest, match="Upgrade"):

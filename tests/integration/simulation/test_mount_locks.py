@@ -46,7 +46,7 @@ def test_requests_that_do_not_wait_expire_only_dead_locks(op: int) -> None:
         ino = await kernel.look_up(1, "f")
         for start in (0, 1):
             await take_lock(
-                tree.session, HeldLock(ino, start + 1, ""), start, start + 1, exclusive=True, wait=0
+                tree._session, HeldLock(ino, start + 1, ""), start, start + 1, exclusive=True, wait=0
             )
         async with tree.locked("/f", 2, 1):
             assert not await is_free(0)
@@ -69,7 +69,7 @@ def test_python_calls_that_do_not_wait_expire_only_dead_locks() -> None:
 
         [handle] = await open_files(kernel, tree, "f")
         dead = HeldLock(await kernel.look_up(1, "f"), 1, "")
-        await take_lock(tree.session, dead, 0, 1, exclusive=True, wait=0)
+        await take_lock(tree._session, dead, 0, 1, exclusive=True, wait=0)
         await kernel.lock(handle, WRITE, 1, 1)
         for seconds, expected in [(0, False), (EXPIRE_SECONDS - 2, False), (3, True)]:
             await trio.sleep(seconds)

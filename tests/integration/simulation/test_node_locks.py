@@ -40,7 +40,7 @@ class NodeServer(SimKernel):
         mounted = MountState(context_of(tree))
         self.locks = RecordedLocks(mounted, TakeoverLog(state_dir, records))
         self.node_lock = self.locks.mount_lock.node_lock
-        super().__init__(FuseDispatcher(mounted, fetch_space, self.locks), tree.session)
+        super().__init__(FuseDispatcher(mounted, fetch_space, self.locks), tree._session)
 
     async def expect_refusal(self) -> None:
         with pytest.raises(BlockingIOError):
@@ -159,7 +159,7 @@ def test_copies_of_the_lock_have_no_effect(tmp_path: Path) -> None:
     async def work(tree, first, start) -> None:
         await tree.snapshot("locked")
         await tree.clone("locked", "clone")
-        await create_clone(tree.session, "tree", "locked", "copy", 60.0)  # It has every key, like a restore.
+        await create_clone(tree._session, "tree", "locked", "copy", 60.0)  # It has every key, like a restore.
         for name in ("clone", "copy"):
             await (await start(name, name)).node_lock.acquire()
         await first.make_directory(1, "first")

@@ -122,7 +122,7 @@ def test_no_request_below_admin_breaks_compliance(role: str, ahead: int) -> None
         metas = {(entry.stamp, entry.meta) for entry in await list_entries(bucket)}
         assert metas >= {(entry.stamp, entry.meta) for entry in entries}
         assert (await fetch_versioning(bucket._session, T)).is_locked
-        assert (await bucket._session.fetch_view(T)).policy == bucket.view.policy
+        assert (await bucket._session.fetch_view(T)).policy == bucket._view.policy
 
     run("replicated(3)", 3, script, is_monitored=True)
 
@@ -205,7 +205,7 @@ def test_guard_covers_the_setting_at_every_crash(monkeypatch) -> None:
             case.cluster.start(node)
             setting = await fetch_versioning(bucket._session, T)
             await trio.sleep(1)
-            assert node.node.control.views.guard(bucket.view.volume) == guard_for(setting)
+            assert node.node.control.views.guard(bucket._view.volume) == guard_for(setting)
             outcomes.add((is_locked, setting.is_locked))
             is_live, is_locked = True, setting.is_locked
         assert max(gaps) == 0

@@ -73,7 +73,7 @@ def test_volumes_stay_where_owner_affinity_wants_them() -> None:
         for bucket in buckets:
             await bucket.put("small", b"only on the owner's node")
         for bucket in buckets:
-            if bucket.view.owner == 3:
+            if bucket._view.owner == 3:
                 await case.store.delete_bucket(bucket.name)
         for _ in range(10):
             await trio.sleep(0.5)

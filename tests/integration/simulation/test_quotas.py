@@ -121,7 +121,7 @@ def test_upload_that_fills_the_quota_completes_and_counts_once(monkeypatch: pyte
 
 def test_segmented_value_counts_once(monkeypatch: pytest.MonkeyPatch) -> None:
     async def script(case: SimScenario) -> None:
-        session = case.store.session("x", "bucket")
+        session = case.store._session("x", "bucket")
         await case.bucket.set_quota(bytes=USED + 9 * PIECE)
         with pytest.raises(QuotaExceeded):
             await put_pieces(session, b"k", ReusedBufferSource(bytes(12 * PIECE)), meta)
@@ -136,7 +136,7 @@ def test_segmented_value_counts_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_streams_and_values_of_known_size_stop_early() -> None:
     async def script(case: SimScenario) -> None:
-        session = case.store.session("x", "bucket")
+        session = case.store._session("x", "bucket")
         await case.bucket.set_quota(bytes=USED + PIECE)
         for known_size, n_pieces_max in ((0, 3), (60 * PIECE, 0)):
             source = ReusedBufferSource(bytes(60 * PIECE))

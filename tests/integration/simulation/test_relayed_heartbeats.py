@@ -250,11 +250,11 @@ def test_removal_is_decided_by_the_leader() -> None:
 def test_late_journal_member_is_probed_out_of_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     async def script(case: LargeCluster) -> None:
         buckets = [await case.store.create_bucket(f"b{number}") for number in range(N_NODES)]
-        bucket = next(bucket for bucket in buckets if bucket.view.owner in case.learners())
+        bucket = next(bucket for bucket in buckets if bucket._view.owner in case.learners())
         await bucket.put("key", b"before")
         monkeypatch.setattr(Rotation, "take", lambda *_: [])
         await trio.sleep(0.5)
-        case.cut(bucket.view.owner, set(range(1, N_NODES + 1)) - {case.leader.me})
+        case.cut(bucket._view.owner, set(range(1, N_NODES + 1)) - {case.leader.me})
         async with trio.open_nursery() as nursery:
             nursery.start_soon(bucket.put, "key", b"after")
             await case.until(lambda: case.leader.heartbeats.links().cut, 1.5)

@@ -42,7 +42,9 @@ def run_concurrent_writers(seed: int, n_rounds: int) -> None:
         bucket, contents = case.bucket, dict[str, bytes]()
 
         async def stream(name: str, data: bytes) -> None:
-            await put_pieces(case.store.session("x", "bucket"), name.encode(), ReusedBufferSource(data), meta)
+            await put_pieces(
+                case.store._session("x", "bucket"), name.encode(), ReusedBufferSource(data), meta
+            )
 
         async def upload(name: str, data: bytes) -> None:
             begun, parts = await upload_of(uploads_of(case), name, data[:100], data[100:-9000], data[-9000:])
@@ -107,7 +109,7 @@ def test_clones_keep_their_segments_after_the_parent_drops_them_and_is_deleted()
         await case.bucket.put("large", LARGE)
         async with trio.open_nursery() as nursery:  # The snapshot contains the staged keys of this put.
             source = ReusedBufferSource(LARGE[::-1], pause=1.0)
-            nursery.start_soon(put_pieces, case.store.session("x", "bucket"), b"late", source, meta)
+            nursery.start_soon(put_pieces, case.store._session("x", "bucket"), b"late", source, meta)
             await trio.sleep(2.5)
             await case.bucket.snapshot("s")
         await case.bucket.delete_many(["large", "late"])

@@ -133,7 +133,7 @@ def test_deferred_file_is_visible_to_writable_mounts(call) -> None:
                 assert await other.list(directory) == {"f"}
             else:
                 reader = SimKernel(
-                    FuseDispatcher(MountState(context_of(tree), is_fixed=True), None), tree.session
+                    FuseDispatcher(MountState(context_of(tree), is_fixed=True), None), tree._session
                 )
                 assert not await reader.list(await reader.look_up(1, "d"))
                 with pytest.raises(FileNotFoundError):

@@ -82,7 +82,7 @@ def test_synced_writes_survive_owner_failures(seed: int) -> None:
             nonlocal n_killed
             response = await call(session, op, *given)
             if isinstance(op, ChangeKeys) and session is kernel.session and rng.random() < 0.3:
-                owner = cluster.node((await tree.session.fetch_view(60.0)).owner)
+                owner = cluster.node((await tree._session.fetch_view(60.0)).owner)
                 cluster.kill(owner, power=rng.random() < 0.5)
                 cluster.start(owner)
                 n_killed += 1

@@ -104,7 +104,7 @@ async def tree_lookup(writer: Store, reader: Store) -> ReadPath:
 async def watch(writer: Store, reader: Store) -> ReadPath:
     """Mounts keep their caches and directory leases for as long as watches report no change."""
     written, _ = await buckets(writer, reader)
-    session = reader.session("v", "bucket")
+    session = reader._session("v", "bucket")
     since = (await session.request(Watch(0), SECONDS)).sequence
 
     async def has_changed() -> bool:
@@ -116,7 +116,7 @@ async def watch(writer: Store, reader: Store) -> ReadPath:
 async def release_of_write_freeze(writer: Store, reader: Store) -> ReadPath:
     """A successful release would tell a group snapshot that nothing was written."""
     written, _ = await buckets(writer, reader)
-    session = reader.session("v", "bucket")
+    session = reader._session("v", "bucket")
     await session.request(HoldChanges(b"token", 5.0), SECONDS)
 
     async def was_frozen() -> bool:
@@ -132,7 +132,7 @@ async def release_of_write_freeze(writer: Store, reader: Store) -> ReadPath:
 async def refused_role_change(writer: Store, reader: Store) -> ReadPath:
     """The owner refuses an impossible step from memory, without a journal write."""
     await buckets(writer, reader)
-    writing, reading = writer.session("v", "bucket"), reader.session("v", "bucket")
+    writing, reading = writer._session("v", "bucket"), reader._session("v", "bucket")
     await writing.request(ChangeRole("freeze"), SECONDS)
     await reading.request(FetchRole(), SECONDS)
 

@@ -72,7 +72,7 @@ async def depose_many_owners(cluster: SimCluster, store: aio.Store) -> None:
     assert host.hibernation.n_hibernating == len(volumes) == 10
     scopes = [host._owned[volume].scope for volume in volumes]
     services = [weakref.ref(host.find_service(volume)) for volume in volumes]
-    watched = next(bucket for bucket in buckets if bucket.view.volume == volumes[-1])
+    watched = next(bucket for bucket in buckets if bucket._view.volume == volumes[-1])
     records = control.views.volumes_of(control.me)
     moves = [OwnerChange(record.volume, control.me, successor, record.epoch + 1) for record in records]
 

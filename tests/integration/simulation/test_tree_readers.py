@@ -80,7 +80,7 @@ def test_half_deleted_file_is_not_read_as_holes(has_blocks):
         target = await kernel.create(1, "copy")
         deleting = await history.tree.open_file(PATH, os.O_RDONLY)
         await history.tree.unlink(PATH)
-        await drop_only_spans(history.tree, deleting.ino)
+        await drop_only_spans(history.tree, deleting._ino)
         with raises_stale():
             await file.read(0, SIZE)
         with raises_stale():
@@ -109,7 +109,7 @@ def test_holder_reads_holes_until_its_orphan_may_have_expired(monkeypatch):
         monkeypatch.setattr(time, "time", lambda: now + 8 * 86_400)
         assert await file.read(8 * MiB, 4) == bytes(4)
         monkeypatch.setattr(time, "time", lambda: now + 12 * 86_400)
-        await drop_only_spans(history.tree, file.ino)
+        await drop_only_spans(history.tree, file._ino)
         await drop_only_spans(history.tree, ino)
         await file.write(0, memoryview(b"too late"))
         with raises_stale():

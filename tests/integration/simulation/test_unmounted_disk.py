@@ -45,7 +45,7 @@ def test_node_without_disks_vouches_for_nothing() -> None:
         [fact] = (fact for fact in status.facts if fact.code == "disk-missing")
         assert mentions(fact.advice, "Mount", "replace")
         assert "remove-disk" not in fact.advice
-        node, volume = client.cluster.daemon_of(2), client.bucket.view.volume
+        node, volume = client.cluster.daemon_of(2), client.bucket._view.volume
         channel, deadline = node.network.channel(node.backend.address), node.backend.clock.now() + 5
         found = await channel.call(FindFragments((ChunkId(volume, 1, 1),)), (), deadline)
         assert not found.message.complete

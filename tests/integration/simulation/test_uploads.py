@@ -66,7 +66,7 @@ def random_bytes(n_bytes: int) -> bytes:
 
 
 def uploads_of(case: SimScenario, name: str = "x") -> MultipartUploads:
-    return MultipartUploads(case.store.session(name, "bucket"), trio.current_time)
+    return MultipartUploads(case.store._session(name, "bucket"), trio.current_time)
 
 
 async def upload_of(
@@ -80,11 +80,11 @@ async def upload_of(
 
 
 async def fetch_stat(case: SimScenario, name: str, bucket: str = "x") -> int:
-    return int((await case.store.session(bucket, "bucket").request(VolumeInfo(), 20.0)).facts[name])
+    return int((await case.store._session(bucket, "bucket").request(VolumeInfo(), 20.0)).facts[name])
 
 
 async def hidden_keys(case: SimScenario, bucket: str = "x") -> list[bytes]:
-    page = await case.store.session(bucket, "bucket").fetch_page(ListKeys(b"\0"), 20.0)
+    page = await case.store._session(bucket, "bucket").fetch_page(ListKeys(b"\0"), 20.0)
     return [entry.key for entry in page.entries]
 
 
@@ -99,7 +99,7 @@ async def restart_owner(case: SimScenario) -> None:
 
 def test_streaming_put_commits_metadata_last_and_nothing_on_failure() -> None:
     async def script(case: SimScenario) -> None:
-        session = case.store.session("x", "bucket")
+        session = case.store._session("x", "bucket")
         for size in (0, 1, 256, 257, PIECE, 3 * PIECE + 1):
             data, name = random_bytes(size), f"of {size}"
             with pytest.raises(SourceDisconnected):
@@ -121,7 +121,7 @@ def test_interrupted_puts_are_reclaimed_while_the_session_lives(monkeypatch) -> 
     monkeypatch.setattr(ChunkWatermark, "advance", lambda *_: None)
 
     async def script(case: SimScenario) -> None:
-        session = case.store.session("x", "bucket")
+        session = case.store._session("x", "bucket")
         with pytest.raises(SourceDisconnected):
             await put_pieces(session, b"k", ReusedBufferSource(random_bytes(30 * PIECE), hang_up), meta)
         with trio.move_on_after(2.5):
@@ -140,7 +140,7 @@ def test_interrupted_puts_are_reclaimed_while_the_session_lives(monkeypatch) -> 
 
 def test_sender_may_pause_beyond_the_session_idle_timeout() -> None:
     async def script(case: SimScenario) -> None:
-        session = case.store.session("x", "bucket")
+        session = case.store._session("x", "bucket")
         await put_pieces(session, b"slow", ReusedBufferSource(random_bytes(PIECE), pause=20), meta)
         await trio.sleep(20)  # The owner seals the session's open chunks.
         await put_pieces(session, b"later", ReusedBufferSource(random_bytes(2 * PIECE)), meta)
@@ -159,7 +159,7 @@ def test_rejected_data_is_resent_only_if_it_was_one_piece(monkeypatch: pytest.Mo
     )
 
     async def script(case: SimScenario) -> None:
-        session = case.store.session("x", "bucket")
+        session = case.store._session("x", "bucket")
         await put_pieces(
             session, b"one", ReusedBufferSource(random_bytes(PIECE), lambda: refusals.append(False)), meta
         )
@@ -181,7 +181,7 @@ def test_rejected_data_is_resent_only_if_it_was_one_piece(monkeypatch: pytest.Mo
 
 def test_incomplete_upload_is_invisible() -> None:
     async def script(case: SimScenario) -> None:
-        bucket, session, uploads = case.bucket, case.store.session("x", "bucket"), uploads_of(case)
+        bucket, session, uploads = case.bucket, case.store._session("x", "bucket"), uploads_of(case)
         await bucket.snapshot("before")
         since = (await session.request(Watch(0), 20.0)).sequence
         upload, parts = await upload_of(uploads, "new", random_bytes(PIECE), b"end")
@@ -222,7 +222,7 @@ def test_upload_survives_failover_and_copies_only_the_small_part(
         assert (entry.size, entry.crc) == (len(content), crc32c(content))
         assert await hidden_keys(case) == []
         await restart_owner(case)
-        session = case.store.session("x", "bucket")
+        session = case.store._session("x", "bucket")
         before = (await session.look_up_locations([b"new"], 0, 20.0))[0].entry.extents
         with trio.fail_after(120):
             while (now := (await session.look_up_locations([b"new"], 0, 20.0))[0].entry.extents) == before:
@@ -288,7 +288,7 @@ def test_failed_completion_is_retryable_and_closed_upload_is_gone() -> None:
 
 def test_clear_removes_only_expired_inherited_and_orphaned_uploads() -> None:
     async def script(case: SimScenario) -> None:
-        uploads, session = uploads_of(case), case.store.session("x", "bucket")
+        uploads, session = uploads_of(case), case.store._session("x", "bucket")
         await upload_of(uploads, "old", b"1", random_bytes(PIECE))
         await trio.sleep(10)
         young, parts = await upload_of(uploads, "young", b"2")

@@ -15,7 +15,7 @@ from tests.support.simulation.scenario import SimScenario, run
 
 def test_settings_and_marks_survive_failovers() -> None:
     async def script(case: SimScenario) -> None:
-        session = case.store.session("x", "bucket")
+        session = case.store._session("x", "bucket")
         await change_setting(session, "expiry", b"1", 30, expected=None)
         with pytest.raises(PreconditionFailed):
             await change_setting(session, "expiry", b"2", 30, expected=None)
@@ -39,7 +39,7 @@ def test_settings_and_marks_survive_failovers() -> None:
 
 def test_invalid_settings_and_lower_levels_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     async def script(case: SimScenario) -> None:
-        session = case.store.session("x", "bucket")
+        session = case.store._session("x", "bucket")
         for name, value in (("other", b"1"), ("expiry", bytes(VOLUME_SETTING_BYTES_MAX + 1))):
             with pytest.raises(InvalidRequest):
                 await change_setting(session, name, value, 30)

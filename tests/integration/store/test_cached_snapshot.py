@@ -177,12 +177,14 @@ def test_stale_location_is_not_reported_as_corruption(tmp_path: Path) -> None:
         for name in ("one", "two"):
             bucket.put(name, LARGE + name.encode())
         cached = bucket.snapshot("s").cached()
-        first, two = cached.known.find_many((b"one", b"two"))
+        first, two = cached._known.find_many((b"one", b"two"))
         assert first is not None
         assert two is not None
-        locations = cached.known.placements_of(two)
+        locations = cached._known.placements_of(two)
         assert locations is not None
-        cached.known.note_moved(b"one", first, msgspec.structs.replace(first, extents=two.extents), locations)
+        cached._known.note_moved(
+            b"one", first, msgspec.structs.replace(first, extents=two.extents), locations
+        )
         assert cached.get("one") == LARGE + b"one"
         assert cached.read_many(["two", "one"]) == [LARGE + b"two", LARGE + b"one"]
 
@@ -231,8 +233,8 @@ def test_index_too_large_for_memory_suggests_a_directory(
     monkeypatch.setattr(snapshot_index, "INDEX_BYTES_MAX", 100_000)
     with pytest.raises(InvalidRequest, match="directory"):
         snapshot.cached()
-    assert len(snapshot.cached(prefix="train/00").known) == 100
-    assert len(snapshot.cached(tmp_path).known) == len(NAMES) + 2
+    assert len(snapshot.cached(prefix="train/00")._known) == 100
+    assert len(snapshot.cached(tmp_path)._known) == len(NAMES) + 2
 
 
 def test_a_directory_that_cannot_be_used_is_refused(snapshot: blockstore.Snapshot, tmp_path: Path) -> None:
@@ -310,7 +312,7 @@ def test_values_moved_by_packing_are_found(tmp_path: Path, monkeypatch: pytest.M
         # Packing continues, so a value may have moved again, but no location is fetched twice.
         assert not set(moved[n_moved:]) & set(moved[:n_moved]), "the new locations were not cached"
         for name in NAMES:
-            cached.known.note_moved(name.encode(), *_nowhere(cached, name))
+            cached._known.note_moved(name.encode(), *_nowhere(cached, name))
         bucket.delete_snapshot("v1")
         with pytest.raises(NotFound, match=r"snapshot.*deleted"):
             cached.get(NAMES[0])
@@ -320,8 +322,8 @@ def _nowhere(
     cached: blockstore.CachedSnapshot, name: str
 ) -> tuple[StoredVersion, StoredVersion, dict[ChunkId, Placement]]:
     """Return arguments for `note_moved` that place the value in a nonexistent chunk."""
-    (version,) = cached.known.find_many((name.encode(),))
+    (version,) = cached._known.find_many((name.encode(),))
     assert version is not None
-    gone = ChunkId(cached.known.tail.volume, 1, 10**6)
+    gone = ChunkId(cached._known.tail.volume, 1, 10**6)
     extents = (msgspec.structs.replace(version.extents[0], chunk=gone),) if version.size else ()
     return version, msgspec.structs.replace(version, extents=extents), {gone: Placement(1, 0, (DiskId(1),))}

@@ -98,7 +98,7 @@ async def held_device(
     store: aio.Store, hold: bytes
 ) -> tuple[aio.BlockDevice, VolumeSession, WriterRecord, int]:
     device = await store.create_block_device("vm", MiB)
-    session = store.session("vm", KIND)
+    session = store._session("vm", KIND)
     sequence, mark = await fetch_mark(session, LIMIT_SECONDS)
     return (
         device,
@@ -135,7 +135,7 @@ async def test_changes_wait_while_writes_are_frozen(
     async with aio.open(tmp_path / "store") as store:
         device = await store.create_block_device("vm", MiB)
         await device.write(MiB // 2, b"former")
-        session = store.session("vm", KIND)
+        session = store._session("vm", KIND)
         sequence, mark = await fetch_mark(session, LIMIT_SECONDS)
         held = await put_mark(session, WriterRecord(mark.token, b"12345678"), sequence, LIMIT_SECONDS)
         is_done = False
@@ -203,7 +203,7 @@ async def test_failed_group_snapshot_leaves_no_snapshot_or_freeze(
                 await store.snapshot_block_devices(["one", "two"], "s")
         for device in devices:
             assert await device.snapshots() == []
-            assert not (await fetch_mark(store.session(device.name, KIND), LIMIT_SECONDS))[1].hold
+            assert not (await fetch_mark(store._session(device.name, KIND), LIMIT_SECONDS))[1].hold
             await device.write(0, b"it goes on")
         assert len(await store.snapshot_block_devices(["one", "two"], "s")) == 2
 

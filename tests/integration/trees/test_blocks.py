@@ -37,7 +37,7 @@ def older_tree(store: blockstore.Store, name: str):
         mutations={TREE_KEY: KeyMutation(TREE_KEY, TREE_NUMBERS.pack(FORMAT_VERSION, 0))}
     )
     change.put(inode_key(ROOT), new_root_inode(1)._replace(has_blocks=False))
-    created._run(lambda async_tree: commit(async_tree.session, change, LIMIT_SECONDS))
+    created._run(lambda async_tree: commit(async_tree._session, change, LIMIT_SECONDS))
     return store.file_tree(name)
 
 
@@ -47,7 +47,7 @@ def tree(store: blockstore.Store):
 
 
 def n_blocks(tree) -> int:
-    page = tree._run(lambda async_tree: async_tree.session.fetch_page(ListKeys(prefix=b"d"), LIMIT_SECONDS))
+    page = tree._run(lambda async_tree: async_tree._session.fetch_page(ListKeys(prefix=b"d"), LIMIT_SECONDS))
     assert not page.more
     return sum(is_block(entry.key) for entry in page.entries)
 
@@ -184,7 +184,7 @@ def test_check_reports_missing_and_unreferenced_blocks(tree, rewritten: bytes) -
     data = tree.stat("/f").st_ino
     change = TreeTransaction(mutations={block_key(data, 0, 5): KeyMutation(block_key(data, 0, 5))})
     change.mutations[block_key(data, 1, 7)] = KeyMutation(block_key(data, 1, 7), b"")
-    tree._run(lambda async_tree: commit(async_tree.session, change, LIMIT_SECONDS))
+    tree._run(lambda async_tree: commit(async_tree._session, change, LIMIT_SECONDS))
     problems, _ = tree.check()
     missing, unreferenced = problems
     assert re.findall(r"\d+", missing) == [str(data), "1", "4", "1", "0"], "inode, blocks, sizes, offset"

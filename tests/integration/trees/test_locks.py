@@ -180,7 +180,7 @@ def test_deadlock_fails_exactly_one_waiter() -> None:
                 async with tree.locked("/a", wait=60.0):
                     pass
             assert caught.value.errno == errno.EDEADLK, "it would wait for itself"
-        keys = [entry.key for entry in (await tree.session.fetch_page(ListKeys(prefix=b"l"), 5.0)).entries]
+        keys = [entry.key for entry in (await tree._session.fetch_page(ListKeys(prefix=b"l"), 5.0)).entries]
         assert keys == [], "nothing is left behind"
 
     run("replicated(3)", 3, script)

@@ -7,6 +7,8 @@ import sys
 from pathlib import Path
 
 import blockstore
+from blockstore.api.internal import run_on_tree
+from blockstore.trees.context import supports_blocks
 from tests.support.processes.release import released
 
 MIB = 1 << 20
@@ -33,7 +35,7 @@ def test_an_older_program_uses_its_trees_and_refuses_those_with_blocks(tmp_path:
     with blockstore.open(location) as store:
         older("s.create_file_tree('old').write('/f', b'1' * 3_000_000)")
         old = store.file_tree("old")
-        assert not old.may_have_blocks()
+        assert not run_on_tree(old, supports_blocks)
         with old.open("/f", "r+b", 0) as file:
             file.seek(2 * MIB)
             file.write(b"2")

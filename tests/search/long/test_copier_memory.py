@@ -38,7 +38,7 @@ async def fill(directory: Path) -> None:
         await bucket.put("huge", directory / "huge", timeout=SECONDS)
         for number in range(100):
             await bucket.put(f"large/{number}", bytes(4 * MiB), timeout=SECONDS)
-        session = near.session("data")
+        session = near._session("data")
         meta = (await session.fetch_entry(b"huge", 0, SECONDS)).meta
         for start in range(0, N_KEYS, 1_000):
             keys = (b"small/%08d" % number for number in range(start, start + 1_000))
@@ -50,7 +50,7 @@ async def copy(directory: Path) -> None:
     """Make the first copy, and run an idle cycle."""
     async with aio.open(directory / "near") as near, aio.open(directory / "far") as far:
         await far.create_bucket("data")
-        source, mirror = near.session("data"), far.session("data")
+        source, mirror = near._session("data"), far._session("data")
         await follow(mirror, await enable_mirroring(source, SECONDS), SECONDS)
         result = await run_cycle(source, mirror, window=Window())
         assert result.n_keys == N_KEYS + 101

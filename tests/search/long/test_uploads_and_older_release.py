@@ -59,7 +59,7 @@ def older(cluster: LocalCluster, *lines: str) -> list[list[dict]]:
 async def with_an_older_node(cluster: LocalCluster) -> None:
     async with aio.connect(cluster.location, credentials=cluster.credentials) as store:
         bucket = await store.create_bucket("b")
-        session, meta = store.session("b"), lambda _: encode_meta({}, 1.0)
+        session, meta = store._session("b"), lambda _: encode_meta({}, 1.0)
         await put_pieces(session, b"small", PieceSource(b"1"), meta)
         await put_pieces(session, b"large", PieceSource(LARGE, b"end"), meta, conditions=[(b"other", 0)])
         with pytest.raises(PreconditionFailed):
@@ -76,7 +76,7 @@ async def with_an_older_node(cluster: LocalCluster) -> None:
 async def during_an_upload(cluster: LocalCluster, local_path: Path) -> None:
     async with aio.connect(cluster.location, credentials=cluster.credentials) as store:
         bucket = await store.bucket("b")
-        session = store.session("b")
+        session = store._session("b")
         await async_wait_until(lambda: session.cluster.supports_level(4, None), poll_seconds=0.05)
         uploads = MultipartUploads(session, time.time)
         upload = await uploads.begin("new", {})

@@ -49,7 +49,7 @@ class BackupHarness:
 
     def volume(self, name: str = "photos") -> BackupVolume:
         return BackupVolume(
-            self.store.bridge, next(view for view in self.store.buckets() if view.name == name)
+            self.store._bridge, next(view for view in self.store.buckets() if view.name == name)
         )
 
     def back_up(self, **options: object) -> BackupResult:

@@ -77,7 +77,9 @@ class RandomStore:
 
 def list_snapshots(store, volume):
     views = (*store.buckets(), *store.file_trees(), *store.block_devices())
-    records = BackupVolume(store.bridge, next(view for view in views if view.name == volume.name)).snapshots()
+    records = BackupVolume(
+        store._bridge, next(view for view in views if view.name == volume.name)
+    ).snapshots()
     return [record for record in records if not OWN_SNAPSHOT.match(record.name)]
 
 

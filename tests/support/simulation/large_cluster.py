@@ -180,7 +180,7 @@ async def fail_leader_machine(case: LargeCluster, n_buckets: int = 4) -> Machine
     victims = case.machine_with(case.leader.me)
     dead = {victim.number for victim in victims}
     buckets = [await store.create_bucket(f"b{number}") for number in range(n_buckets)]
-    while not dead.intersection(bucket.view.owner for bucket in buckets):
+    while not dead.intersection(bucket._view.owner for bucket in buckets):
         buckets.append(await store.create_bucket(f"b{len(buckets)}"))
     buckets = buckets[-n_buckets:]
     written: list[tuple[Bucket, str, bytes]] = []
@@ -188,7 +188,7 @@ async def fail_leader_machine(case: LargeCluster, n_buckets: int = 4) -> Machine
 
     async def write(bucket: Bucket, n_bytes: int) -> None:
         while not is_done:
-            key, began = f"key-{outcome.n_acknowledged}-{bucket.view.name}-{n_bytes}", trio.current_time()
+            key, began = f"key-{outcome.n_acknowledged}-{bucket._view.name}-{n_bytes}", trio.current_time()
             value = key.encode().ljust(n_bytes)
             await bucket.put(key, value)
             written.append((bucket, key, value))
@@ -218,7 +218,7 @@ async def fail_leader_machine(case: LargeCluster, n_buckets: int = 4) -> Machine
         check_rates(case, await case.measure(1.0), FAILOVER_FACTOR)
         n_before = len(written)
         check_rates(case, await case.measure(2.0))
-        assert {bucket.view.name for bucket, _, _ in written[n_before:]} == {b.view.name for b in buckets}
+        assert {bucket._view.name for bucket, _, _ in written[n_before:]} == {b._view.name for b in buckets}
         is_done = True
     assert all(node.control.live_nodes().isdisjoint(dead) for node in case.cluster.running)
     for bucket, key, value in written:

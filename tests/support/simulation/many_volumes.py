@@ -67,8 +67,8 @@ class _Scenario:
         leader = self._cluster.running[0].control.leader
         victim = next(node for node in self._cluster.nodes if (node.number == leader) == kill_leader)
         control = next(node.control for node in self._cluster.running if node.control.me != victim.number)
-        *_, orphan, busy_orphan = (b for b in self._buckets if b.view.owner == victim.number)
-        self._busy = [busy_orphan, next(b for b in self._buckets if b.view.owner != victim.number)]
+        *_, orphan, busy_orphan = (b for b in self._buckets if b._view.owner == victim.number)
+        self._busy = [busy_orphan, next(b for b in self._buckets if b._view.owner != victim.number)]
 
         def kill(nursery: trio.Nursery) -> None:
             self._cluster.kill(victim, power=False)
@@ -115,7 +115,7 @@ class _Scenario:
             is_over.set()
             nursery.cancel_scope.cancel()
         moved = {record.volume for record in views.volumes() if record.owner != owners[record.volume]}
-        expected = moved | {bucket.view.volume for bucket in self._busy}
+        expected = moved | {bucket._view.volume for bucket in self._busy}
         result.n_commits, result.n_moved = control.revision - revision, len(moved)
         result.n_unmoved_commits = sum(n for volume, n in changes.items() if volume not in expected)
         result.spread = [len(views.volumes_of(node.node)) for node in views.nodes()]

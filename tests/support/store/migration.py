@@ -43,7 +43,7 @@ def describe(store) -> dict:
             volume = open_volume(view.name)
             contents[view.name] = describe_state(volume)
             for snapshot in volume.snapshots():
-                record = snapshot.record if view.kind == "tree" else snapshot
+                record = snapshot._record if view.kind == "tree" else snapshot
                 if not is_mirroring_snapshot(record.name) and not is_kept_snapshot(record.name):
                     contents[view.name, record.name] = record.created, record.held, describe_state(snapshot)
     return contents

@@ -8,7 +8,6 @@ import threading
 import pytest
 
 import blockstore
-from blockstore.hidden_names import hidden_names
 from tests.support.paths import ROOT
 from tests.support.web.chromium import find_missing_dependency, launched
 
@@ -48,6 +47,5 @@ def test_reference_shows_every_blocking_method(site, page, name):
     cls = getattr(blockstore, name)
     methods = [key for key, _ in inspect.getmembers(cls, inspect.isfunction) if not key.startswith("_")]
     assert {f"blockstore.{name}.{method}" for method in methods} <= anchors
-    assert not {f"blockstore.{name}.{hidden}" for hidden in hidden_names(cls)} & anchors
     assert "Args:" not in page.inner_text("article"), "a docstring was not parsed"
     assert page.locator(".doc-label-async").count() == 0

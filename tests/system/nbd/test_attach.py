@@ -197,7 +197,7 @@ def test_disk_can_be_detached_after_export_died(
 def is_claimed(cluster: LocalCluster, name: str, *, then_force: bool = False) -> bool:
     async def ask() -> bool:
         async with aio.open(cluster.location, credentials=cluster.credentials) as store:
-            session = store.session(name, "block")
+            session = store._session(name, "block")
             claim = await fetch_claim(session, None)
             if then_force:
                 await take_over_unclaimed(session, trio.Event, None, force=True)

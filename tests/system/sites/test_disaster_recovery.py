@@ -199,7 +199,7 @@ async def configure_s3(store: Any) -> None:
     [view] = await store.buckets()
     cors = '[{"origins": ["https://example.org"], "methods": ["GET"]}]'
     for name, value in (("cors", cors), ("acl", '"public-read"')):
-        await set_bucket_setting(store.cluster_session(), view.name, view.volume, name, value, LIMIT_SECONDS)
+        await set_bucket_setting(store._cluster, view.name, view.volume, name, value, LIMIT_SECONDS)
 
 
 def wait_for_mirror(site: Site, name: str) -> None:
@@ -217,7 +217,7 @@ def test_volumes_survive_the_loss_and_return_of_a_site(sites: tuple[Site, Site, 
         store.create_file_tree("home", **PATIENT)
         store.create_block_device("vm1", DEVICE_BYTES, **PATIENT)
         key = store.create_access_key("photos-app", "edit", buckets=["photos"], **PATIENT)
-        store.bridge.run(configure_s3)
+        store._bridge.run(configure_s3)
     (berlin.desk / "photos-app.secret").write_text(key.secret)
     [services] = guide.remaining.pop("Resuming the applications")
     write_round(berlin, 0, MiB)

@@ -28,10 +28,10 @@ def test_manual_and_scheduled_snapshots(samba: Samba, store: blockstore.Store, s
             (shared.directory / path).write_text(text)
 
     write("manual")
-    created = shared.tree.snapshot("by-hand").record.created
+    created = shared.tree.snapshot("by-hand")._record.created
     write("scheduled")
     store.set_schedule(shared.name, "daily=1")
-    wait_until(lambda: any(snapshot.record.scheduled for snapshot in shared.tree.snapshots()))
+    wait_until(lambda: any(snapshot._record.scheduled for snapshot in shared.tree.snapshots()))
     write("current")
     for path in ("file", "a/b/file"):
         versions = list_versions(samba, shared.name, path)

@@ -166,9 +166,8 @@ def test_blocking_method_forwards_every_option(kind, method, monkeypatch):
     )
     instance = object.__new__(kind)
     vars(instance).update(
-        _bridge=bridge, _view=MagicMock(), view=MagicMock(), names=None, _size=1, _writer=None, _volume=5,
-        _bucket="b", _at=3, name="b", known=MagicMock(), device="d", volume=5, record=MagicMock(),
-        _record=MagicMock(),
+        _bridge=bridge, _view=MagicMock(), _names=None, _size=1, _writer=None, _volume=5,
+        _bucket="b", _at=3, name="b", _known=MagicMock(), device="d", _record=MagicMock(),
     )  # fmt: skip
     parameters = inspect.signature(getattr(kind, method)).parameters
     passed = {name: non_default_value(name, item) for name, item in parameters.items() if name != "self"}

@@ -40,7 +40,7 @@ def fields(message):
             lambda store: store.remove_backup_schedule("s3://x"),
             (m.SetBackupSchedule, "s3://x", "", "", 0, 0, "", ()),
         ),
-        (lambda store: store.note_backup(7, "s3://x", 5.0), (m.NoteBackup, 7, "s3://x", 5.0)),
+        (lambda store: store._note_backup(7, "s3://x", 5.0), (m.NoteBackup, 7, "s3://x", 5.0)),
         (lambda store: store.remove_schedule("photos"), (m.SetSchedule, "photos", "", "", 0)),
         (lambda store: store.revoke_credential("alice"), (m.RevokeCredential, "alice")),
         (
@@ -262,4 +262,4 @@ async def test_an_object_is_explained_by_its_own_chunks(opened, bucket):
 )
 async def test_explain_names_the_missing_target(opened, bucket, what, says):
     with pytest.raises(NotFound, match=says):
-        await opened[1].explain(what.format(volume=bucket.view.volume))
+        await opened[1].explain(what.format(volume=bucket._view.volume))

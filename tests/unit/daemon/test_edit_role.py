@@ -37,7 +37,7 @@ def editor(item: NodeHarness) -> Store:
 
 
 async def names(volume) -> list[str]:
-    return [item.record.name for item in await volume.snapshots()]
+    return [item._record.name for item in await volume.snapshots()]
 
 
 async def test_edit_works_with_every_kind_of_volume(tmp_path: Path) -> None:
@@ -108,7 +108,7 @@ async def test_edit_can_undo_only_its_own_failed_snapshots(tmp_path: Path) -> No
             await store.snapshot_buckets(["first", "second"], "s")
         assert (await names(first), await names(second)) == ([], ["s"])
         with pytest.raises(PermissionDenied, match="second@s"):
-            await group_snapshot.roll_back_snapshots([store.session("second")], "s")
+            await group_snapshot.roll_back_snapshots([store._session("second")], "s")
         assert await names(second) == ["s"]
 
 

@@ -30,7 +30,7 @@ async def test_only_the_snapshots_of_mirroring_can_be_changed(tmp_path: Path) ->
         bucket = await item.store.create_bucket("photos")
         of_users = ["monday", "mirror-test", "copying-0123456789abcdef"]
         for name in of_users:
-            await item.store.session("photos", "bucket").request(SnapshotCreate(name), 30)
+            await item.store._session("photos", "bucket").request(SnapshotCreate(name), 30)
         session = VolumeSession(copier_cluster(item), "photos", "bucket")
         await session.request(SnapshotCreate(CYCLE), 30)
         refused = [SnapshotCreate("tuesday"), SnapshotHold(CYCLE, True), *map(SnapshotDelete, of_users)]
@@ -38,7 +38,7 @@ async def test_only_the_snapshots_of_mirroring_can_be_changed(tmp_path: Path) ->
             with pytest.raises(PermissionDenied):
                 await session.request(op, 30)
         await session.request(SnapshotDelete(CYCLE), 30)
-        assert {"monday", "mirror-test"} <= {entry.record.name for entry in await bucket.snapshots()}
+        assert {"monday", "mirror-test"} <= {entry._record.name for entry in await bucket.snapshots()}
 
 
 async def test_copier_cannot_change_a_primarys_role(tmp_path: Path) -> None:
@@ -60,7 +60,7 @@ async def test_deleting_the_published_snapshot_changes_no_data(tmp_path: Path) -
     async with running(tmp_path / "store") as item:
         bucket = await item.store.create_bucket("photos")
         await bucket.put("a", b"1")
-        own = item.store.session("photos", "bucket")
+        own = item.store._session("photos", "bucket")
         await volume_roles.enable_mirroring(own, 30)
         await volume_roles.demote(own, 1, CYCLE, 30)
         await VolumeSession(copier_cluster(item), "photos", "bucket").request(SnapshotDelete(CYCLE), 30)

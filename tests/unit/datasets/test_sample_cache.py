@@ -40,7 +40,7 @@ class Reader:
 def keep(snapshot, directory, bytes_max=100 * BLOCK, prefix=""):
     reader = Reader(snapshot)
     return reader, SampleCache(
-        directory, "one", SampleNames(snapshot.cached().known, prefix), bytes_max, reader
+        directory, "one", SampleNames(snapshot.cached()._known, prefix), bytes_max, reader
     )
 
 

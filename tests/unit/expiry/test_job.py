@@ -28,15 +28,13 @@ class JobHarness:
         self.bucket.set_rules([blockstore.Expiry(days=1)])
 
     def call(self, function, *args):
-        return self.store.bridge.run(
-            lambda opened: function(
-                VolumeSession(opened.cluster_session(), "logs", "bucket", self.volume), *args, 30
-            )
+        return self.store._bridge.run(
+            lambda opened: function(VolumeSession(opened._cluster, "logs", "bucket", self.volume), *args, 30)
         )
 
     def visit(self):
         """Let the job visit the bucket, and return its state afterwards."""
-        self.store.bridge.run(lambda opened: expiry_job.visit_bucket(opened, "logs", self.volume))
+        self.store._bridge.run(lambda opened: expiry_job.visit_bucket(opened, "logs", self.volume))
         return self.call(control_requests.fetch_expiry_state)
 
     def codes(self) -> list[str]:
@@ -102,7 +100,7 @@ def test_a_new_bucket_of_the_same_name_is_not_touched(job: JobHarness, days: Day
 
 def test_a_demoted_bucket_is_left_alone_without_a_warning(job: JobHarness, days: Days) -> None:
     days.advance(4)
-    job.store.bridge.run(lambda opened: volume_pair.demote(opened, "logs"))
+    job.store._bridge.run(lambda opened: volume_pair.demote(opened, "logs"))
     assert (job.visit().last_run.n_objects, job.codes()) == (0, [])
     assert job.bucket.get("a") == b"12"
 

@@ -22,8 +22,8 @@ from tests.unit.daemon.test_mirror_role import copier_cluster
 async def add_pair(source: NodeHarness, copy: NodeHarness, name: str) -> None:
     await (await source.store.create_bucket(name)).put("a", name.encode())
     await copy.store.create_bucket(name)
-    role = await volume_roles.enable_mirroring(source.store.session(name, "bucket"), 30)
-    local = copy.store.session(name, "bucket")
+    role = await volume_roles.enable_mirroring(source.store._session(name, "bucket"), 30)
+    local = copy.store._session(name, "bucket")
     await volume_roles.follow(local, role, 30)
     await control_requests.add_mirror(local, "berlin", name, 30)
 
@@ -65,7 +65,7 @@ async def test_failing_and_hanging_volumes_do_not_stop_the_others(
         running(tmp_path / "b") as copy,
         trio.open_nursery() as tasks,
     ):
-        cluster, peer = copy.store.cluster_session(), copier_cluster(source)
+        cluster, peer = copy.store._cluster, copier_cluster(source)
         await control_requests.add_peer(cluster, "berlin", "tcp://127.0.0.1", b"", 30)
         for name in ("bug", "hangs", "good"):
             await add_pair(source, copy, name)
@@ -80,6 +80,6 @@ async def test_failing_and_hanging_volumes_do_not_stop_the_others(
         await wait_for_report(copy, "bug", lambda report: "ZeroDivisionError" in report.error)
 
         await async_wait_until(lambda: bool(hanging))
-        await control_requests.remove_mirror(copy.store.session("hangs", "bucket"), 30)
+        await control_requests.remove_mirror(copy.store._session("hangs", "bucket"), 30)
         await async_wait_until(lambda: not hanging)
         tasks.cancel_scope.cancel()

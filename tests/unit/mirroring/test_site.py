@@ -39,22 +39,18 @@ async def stores(tmp_path, monkeypatch):
     async with running(tmp_path / "a") as berlin, running(tmp_path / "b") as munich:
         await berlin.store.create_bucket("photos")
         for store, peer in ((munich.store, "berlin"), (berlin.store, "munich")):
-            await mirror_control.add_peer(
-                store.cluster_session(), peer, "tcp://127.0.0.1", b"", LIMIT_SECONDS
-            )
+            await mirror_control.add_peer(store._cluster, peer, "tcp://127.0.0.1", b"", LIMIT_SECONDS)
             assert (await store.add_all_mirrors(peer=peer)).succeeded == ("photos",)
         yield berlin.store, munich.store
 
 
 async def set_s3(store, name, value, **options):
-    view = await store.session("photos", "bucket").fetch_view(LIMIT_SECONDS)
-    await set_bucket_setting(
-        store.cluster_session(), "photos", view.volume, name, value, LIMIT_SECONDS, **options
-    )
+    view = await store._session("photos", "bucket").fetch_view(LIMIT_SECONDS)
+    await set_bucket_setting(store._cluster, "photos", view.volume, name, value, LIMIT_SECONDS, **options)
 
 
 async def read(store):
-    side = await settings_driver.fetch_side(store.session("photos", "bucket"), LIMIT_SECONDS)
+    side = await settings_driver.fetch_side(store._session("photos", "bucket"), LIMIT_SECONDS)
     return {name: (each.value, each.is_disabled) for name, each in side.values.items() if each.value}
 
 
@@ -90,7 +86,7 @@ async def test_settings_follow_in_both_directions(stores):
     await copy.set_quota()
     await munich.remove_schedule("photos")
     await set_s3(munich, "acl", None)
-    await control_requests.suspend(munich.session("photos", "bucket"), LIMIT_SECONDS)
+    await control_requests.suspend(munich._session("photos", "bucket"), LIMIT_SECONDS)
     assert await sync(berlin) == ()
     copied = await read(berlin)
     assert (copied, len(copied), copied["expiry"][1]) == (await read(munich), 6, True)

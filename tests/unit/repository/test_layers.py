@@ -15,8 +15,7 @@ from tests.support.paths import ROOT
 from tests.support.sources import COMMAND, LIBRARY, assert_no_offenders, outline, show
 
 LAYERS = (
-    "errors", "error_codes", "ids", "config", "version", "metrics", "bounded_cache", "hidden_names",
-    "public",
+    "errors", "error_codes", "ids", "config", "version", "metrics", "bounded_cache", "public",
     "backoff", "formatting", "arguments", "portability", "text_file",
     "schedules",
     "runtime", "runtime.machine", "runtime.loop", "runtime.disk", "runtime.net", "runtime.http",

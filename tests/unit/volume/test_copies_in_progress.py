@@ -69,7 +69,7 @@ async def test_large_value_is_intact_after_flatten(tmp_path: Path, copied: list[
         clone = await bucket.clone("s", "clone")
         await clone.flatten()
         await async_wait_until(lambda: not harness.node.control.views.clones())
-        assert len(chunks_of(clone.view.volume, copied)) == 3
+        assert len(chunks_of(clone._view.volume, copied)) == 3
         assert await clone.get("large") == VALUE
 
 
@@ -89,5 +89,5 @@ async def test_large_value_is_intact_after_chunk_evacuation(
         bucket = await harness.store.bucket("x")
         while not int((await bucket.facts())["packed_bytes"]):
             assert await bucket.get("large") == VALUE
-        assert len(chunks_of(bucket.view.volume, copied)) == 3
+        assert len(chunks_of(bucket._view.volume, copied)) == 3
         assert await bucket.get("large") == VALUE

@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from blockstore.api.bucket import Bucket
-from blockstore.api.internal import resources_of
+from blockstore.api.internal import resources_of, view_of
 from blockstore.api.store import Store
 from blockstore.client.bucket_settings import set_bucket_setting
 from blockstore.codec.feature_level import LEVEL_WITH_BUCKET_SETTINGS
@@ -65,7 +65,7 @@ async def create_tagged_bucket(
     await cluster.require_level(LEVEL_WITH_BUCKET_SETTINGS, "bucket tags", None)
     bucket = await create()
     try:
-        await set_bucket_setting(cluster, name, bucket.view.volume, TAGS_SETTING, value, None)
+        await set_bucket_setting(cluster, name, view_of(bucket).volume, TAGS_SETTING, value, None)
     except BlockStoreError as error:
         # A client would retry after status 503, and might take BucketAlreadyOwnedByYou for a success.
         raise S3Error(

@@ -9,7 +9,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from blockstore.api.bucket import Bucket
-from blockstore.api.internal import resources_of
+from blockstore.api.internal import resources_of, view_of
 from blockstore.api.store import Store
 from blockstore.client.versions import (
     change_versioning,
@@ -98,7 +98,7 @@ async def create_locked_bucket(call: S3Request, store: Store) -> Bucket:
     resources = resources_of(store)
     await resources.cluster.require_level(LEVEL_WITH_VERSIONS, "Object Lock", None)
     bucket = await store.create_bucket(call.bucket)
-    session = resources.find_session(bucket.view)
+    session = resources.find_session(view_of(bucket))
     try:
         await change_versioning(session, lambda current: replace(current, is_locked=True), None)
     except BlockStoreError as error:

@@ -163,7 +163,7 @@ class Operator:
 
     async def _create(self, store) -> None:
         await store.create_bucket(VOLUME, policy="replicated(1)")
-        await control_requests.add_peer(store.cluster_session(), "peer", "tcp://peer:1", b"", SECONDS)
+        await control_requests.add_peer(store._cluster, "peer", "tcp://peer:1", b"", SECONDS)
 
     async def _write(self, state: SiteState, store) -> None:
         bucket = await store.bucket(VOLUME)
@@ -177,7 +177,7 @@ class Operator:
                     await bucket.delete(key.decode())
                     continue
             await bucket.put(key.decode(), value, metadata={"value": value.decode()})
-            state.content[key] = (await store.session(VOLUME).fetch_entry(key, 0, SECONDS)).meta
+            state.content[key] = (await store._session(VOLUME).fetch_entry(key, 0, SECONDS)).meta
             state.values.add(state.content[key])
 
     async def _observe(self, site: SimSite) -> SiteState:
@@ -185,7 +185,7 @@ class Operator:
         state = SiteState()
 
         async def read(store) -> None:
-            session = store.session(VOLUME)
+            session = store._session(VOLUME)
 
             async def read_at(sequence: int) -> dict[bytes, bytes]:
                 page = await session.fetch_page(ListKeys(at=sequence), SECONDS)

@@ -48,7 +48,7 @@ class SiteObserver:
     def __init__(self, site: SimSite, store: aio.Store, history: VolumeHistory, rng: random.Random) -> None:
         self.site, self.store, self._history, self._rng = site, store, history, rng
         self._model = history.model
-        self.session = store.session(VOLUME, self._model.kind)
+        self.session = store._session(VOLUME, self._model.kind)
         self.head = 0
         """The index of the moment after this site's last acknowledged write."""
         self.must_accept_writes = False

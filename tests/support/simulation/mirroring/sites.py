@@ -88,7 +88,7 @@ class SimProcess:
                 site.cluster.open_store(self._near) as near,
                 peer.cluster.open_store(self._far, is_remote=True) as far,
             ):
-                await operation(far.session(VOLUME, self._kind), near.session(VOLUME, self._kind))
+                await operation(far._session(VOLUME, self._kind), near._session(VOLUME, self._kind))
                 is_complete = self._near.is_on
 
         site.processes[self._near] = peer.processes[self._far] = self
