@@ -9,43 +9,20 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from functools import partial, update_wrapper
-from types import FunctionType, NoneType
+from functools import update_wrapper
+from types import FunctionType
 from typing import Any, TypeVar, cast
 
 from blockstore.arguments.conversion import (
-    BOOL_AS_INT,
     UNCHECKED,
     Converter,
     TypeMismatch,
-    any_of,
     converter_for,
 )
 from blockstore.errors import InvalidArgumentType
 
 F = TypeVar("F", bound=Callable[..., Any])
 C = TypeVar("C", bound=type)
-
-_BOOL_IS_NUMBER = frozenset(
-    {"batch", "buffering", "end", "epoch", "prefetch", "rank", "seed", "start", "timeout", "wait", "whence",
-     "world_size"}
-)  # fmt: skip
-"""The numeric parameters that take a `bool`. As a size or an ID, it is a misplaced flag."""
-
-_BOOL_IS_NUMBER_IN_TREES = frozenset(
-    {"chmod.mode", "locked.length", "read.length", "set_attributes.gid", "set_attributes.mode",
-     "set_attributes.uid", "truncate.size", "write.mode"}
-)  # fmt: skip
-"""The parameters of trees that take a `bool`, like their counterparts in `os`."""
-
-_NONE_IS_EMPTY = frozenset({"hosts", "length", "replace", "rules"})
-"""The parameters for which None and `""` select an empty default."""
-
-_FALSE_IS_DEFAULT = frozenset({"delimiter", "encoding", "environment", "metadata", "policy", "prefix"})
-"""The optional parameters, besides callbacks, for which any false value selects the default.
-
-Programs pass one with `prefix=is_training and "train/"`.
-"""
 
 _PLAIN_CALLS_MAX = 64
 
@@ -142,33 +119,10 @@ class _Signature:
         return tuple(values[: len(args)]), dict(zip(kwargs, values[len(args) :], strict=True))
 
 
-def _to_default(default: object, value: object) -> object:
-    if not (value is None or (type(value) is str and not value)):
-        raise TypeMismatch(value)
-    return default
-
-
-def _false_to_default(default: object, value: object) -> object:
-    if type(value) not in (NoneType, bool, int, str, bytes, tuple, list, dict) or value:
-        raise TypeMismatch(value)
-    return default
-
-
 def _converter_of(parameter: inspect.Parameter, function: Callable[..., Any]) -> Converter:
     if parameter.annotation is parameter.empty:
         return UNCHECKED
     try:
-        converter = converter_for(eval(parameter.annotation, function.__globals__))
+        return converter_for(eval(parameter.annotation, function.__globals__))
     except NameError:  # The class is imported only for type checkers, so the function checks the value.
         return UNCHECKED
-    name, default = parameter.name, parameter.default
-    owner, _, method = function.__qualname__.rpartition(".")
-    if name in _BOOL_IS_NUMBER or ("Tree" in owner and f"{method}.{name}" in _BOOL_IS_NUMBER_IN_TREES):
-        converter = any_of(converter, BOOL_AS_INT)
-    if default is parameter.empty:
-        return converter
-    if name in _FALSE_IS_DEFAULT or name.startswith("on_") or inspect.isfunction(default):
-        return any_of(converter, Converter("", partial(_false_to_default, default)))
-    if name in _NONE_IS_EMPTY and default is not False and default in ("", (), 0):
-        return any_of(converter, Converter("", partial(_to_default, default)))
-    return converter

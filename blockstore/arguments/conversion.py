@@ -117,12 +117,6 @@ def _to_strict_flag(value: Any) -> object:
     return _to_flag(value)
 
 
-def _bool_to_int(value: Any) -> int:
-    if not _is_bool(value):
-        raise TypeMismatch(value)
-    return int(bool(value))
-
-
 def _to_path(value: Any) -> PlainPath:
     if not isinstance(value, os.PathLike):
         raise TypeMismatch(value)
@@ -182,7 +176,6 @@ def _to_first_match(options: Sequence[Converter], value: object) -> object:
 
 
 UNCHECKED = Converter("any value", lambda value: value)
-BOOL_AS_INT = Converter("", _bool_to_int)
 
 _SCALARS: Mapping[object, Converter] = {
     NoneType: Converter("None", _to_none, frozenset({NoneType})),
@@ -197,7 +190,7 @@ _SCALARS: Mapping[object, Converter] = {
 }
 
 
-def any_of(*options: Converter) -> Converter:
+def _any_of(*options: Converter) -> Converter:
     """Return the converter that uses the first option that accepts the value."""
     if UNCHECKED in options:
         return UNCHECKED
@@ -238,7 +231,7 @@ def _combine(origin: object, parts: Sequence[Converter]) -> Converter:
     names = [part.description for part in parts]
     if origin in (Union, UnionType):
         flag = _SCALARS[bool]
-        return any_of(*(flag._replace(convert=_to_strict_flag) if part is flag else part for part in parts))
+        return _any_of(*(flag._replace(convert=_to_strict_flag) if part is flag else part for part in parts))
     if origin is tuple:
         return Converter(f"({', '.join(names)})", partial(_to_tuple, parts))
     if origin in (Mapping, dict):

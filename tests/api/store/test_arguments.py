@@ -55,31 +55,27 @@ async def test_wrong_type_is_invalid_request_and_type_error(bucket: aio.Bucket) 
     assert not await bucket.exists("a")
 
 
-@pytest.mark.parametrize("false", [None, False, 0, "", (), {}])
-def test_false_values_select_defaults_as_in_earlier_releases(false: Any, tmp_path: Path) -> None:
+def test_only_the_annotation_admits_none_and_booleans(tmp_path: Path) -> None:
     with blockstore.open(tmp_path / "store") as store:
-        bucket = store.create_bucket("bucket")
-        assert bucket.put("a/b", b"1", metadata=false).metadata == {}
-        snapshot = bucket.snapshot("first")
-        for source in (bucket, snapshot):
-            assert [
-                info.name for info in source.list(prefix=false, delimiter=None if false == "" else false)
-            ] == ["a/b"]
-        bucket.put("a/b", b"2")
-        bucket.rollback("first", on_changes=false)
-        assert bucket.get("a/b") == b"1"
-        with pytest.raises(InvalidRequest):
-            bucket.delete_many(false or None)
-
-
-def test_tree_takes_the_numbers_of_earlier_releases(tmp_path: Path) -> None:
-    with blockstore.open(tmp_path / "store") as store:
-        tree = store.create_file_tree("tree")
+        bucket, tree = store.create_bucket("bucket", policy=None), store.create_file_tree("tree")
+        assert bucket.put("a/b", b"1", metadata=None, timeout=None).metadata == {}
+        assert [info.name for info in bucket.list(delimiter=None)] == ["a/b"]
         tree.write("/a", b"data", mode=0o640)
         tree.chmod("/a", None)
-        assert tree.read("/a", length=True) == b"d"
-        tree.truncate("/a", False)
-        assert (tree.stat("/a").st_mode & 0o777, tree.read("/a")) == (0o640, b"")
+        calls: list[Callable[[], Any]] = [
+            lambda: bucket.list(prefix=None),
+            lambda: bucket.put("a/b", b"2", metadata=False),
+            lambda: bucket.get("a/b", start=True),
+            lambda: bucket.delete_many(None),
+            lambda: tree.check(on_checked=None),
+            lambda: tree.read("/a", length=None),
+            lambda: tree.truncate("/a", False),
+        ]
+        for call in calls:
+            with pytest.raises(InvalidRequest) as raised:
+                call()
+            assert isinstance(raised.value, TypeError)
+        assert (bucket.get("a/b"), tree.stat("/a").st_mode & 0o777, tree.read("/a")) == (b"1", 0o640, b"data")
 
 
 def test_tree_path_uses_the_value_of_an_enum(tmp_path: Path) -> None:
