@@ -5,7 +5,7 @@ so they must be safe to stop together. The control plane's leader goes last, bec
 plane would pause for two elections.
 
 Three kinds of nodes share a machine and still go one at a time, with a warning. Owners count no fragments by
-machine for unnamed nodes, which include all nodes below feature level 5. With fewer than three machines,
+machine for unnamed nodes. With fewer than three machines,
 one of them can never stop without an outage. And a storage policy may need some of a machine's nodes for
 writes.
 """
@@ -22,7 +22,7 @@ from blockstore.codec.feature_level import LEVEL
 from blockstore.codec.messages import NodeStatus, Status
 from blockstore.control.health.checks.shared_machines import MACHINES_FOR_QUORUM
 from blockstore.formatting import format_nodes
-from blockstore.version import RELEASE
+from blockstore.version import RELEASE, parse_release
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +68,7 @@ def plan_upgrade(
         hosts: The `host_id` of each node, which shows whether unnamed nodes share a machine.
     """
     levels = levels or {}
-    newest = max((own_release, *releases.values()), key=_parse_version)
+    newest = max((own_release, *releases.values()), key=parse_release)
     level = max((LEVEL, *levels.values()))
     old = [
         node
@@ -175,9 +175,3 @@ def _describe_unreachable(node: NodeStatus) -> str:
             f"{node.node}`."
         )
     return f"{subject} does not respond. Start it with either the old or the new release, or remove it."
-
-
-def _parse_version(release: str) -> tuple[int, ...]:
-    """Return the numbers in a release string as a tuple for comparison."""
-    # The length is bounded because `int` rejects very long numbers.
-    return tuple(int(part) for part in re.findall(r"[0-9]{1,100}", release))

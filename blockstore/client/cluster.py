@@ -25,7 +25,7 @@ from blockstore.chunk.forwarding import ForwardingPolicy
 from blockstore.chunk.node_table import address_in
 from blockstore.client.exact_policies import with_exact_policies
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.feature_level import LEVEL_WITH_FORWARDING
+from blockstore.codec.feature_level import LEVEL_MIN, RELEASE_MIN, UPGRADE_PROCEDURE
 from blockstore.codec.messages import FetchView, View, VolumeView
 from blockstore.codec.wire.general_messages import Request, check_fields, check_response
 from blockstore.config import read_switch
@@ -57,6 +57,13 @@ HEDGE_SECONDS = 0.1
 BACKOFF_SECONDS_MIN = 0.02
 BACKOFF_SECONDS_MAX = 0.3
 """Clients retry three times a second in a failover, and find the new owner in well under a second."""
+
+
+class OutdatedCluster(InvalidRequest):
+    """The cluster is below `LEVEL_MIN`, so this release must not use it. Fields: the message."""
+
+    wire_name = "InvalidRequest"
+    next_step = UPGRADE_PROCEDURE
 
 
 def may_retry(error: BlockStoreError) -> bool:
@@ -106,6 +113,13 @@ class AttemptLog:
     def _times(self) -> str:
         """The number of attempts as text, such as "once" or "3 times"."""
         return "once" if self.count == 1 else f"{self.count} times"
+
+
+def _describe_outdated(view: View) -> OutdatedCluster:
+    return OutdatedCluster(
+        f"Cluster {view.cluster!r} has a node with a release before {RELEASE_MIN}, which this release does "
+        f"not support. The cluster is at feature level {view.level}, and the minimum is {LEVEL_MIN}."
+    )
 
 
 def _rank_error(error: BlockStoreError | None) -> int:
@@ -239,7 +253,15 @@ class ClusterSession:
             )
 
     def learn(self, view: View) -> None:
-        """Update the cached view. Ignore a view that is outdated or belongs to another cluster."""
+        """Update the cached view. Ignore a view that is outdated or belongs to another cluster.
+
+        Raises:
+            OutdatedCluster: The first view is below `LEVEL_MIN`. A later one comes from a single late node.
+        """
+        if view.level < LEVEL_MIN:
+            if self._view is None:
+                raise _describe_outdated(view)
+            return
         if view.revision < self.revision or not self._is_same_cluster(view):
             return
         if view.cluster_id:
@@ -253,7 +275,7 @@ class ClusterSession:
             self._addresses = {node.node: address_in(view, node) for node in view.nodes}
             self.nodes.update(view)
             self._outdated.clear()
-        self.forwarding.is_enabled = self._may_forward and view.level >= LEVEL_WITH_FORWARDING
+        self.forwarding.is_enabled = self._may_forward
         self._view = view
 
     def _is_same_cluster(self, view: View) -> bool:
@@ -289,6 +311,7 @@ class ClusterSession:
 
         Raises:
             Unavailable: No node responded.
+            OutdatedCluster: The only nodes that responded are below `LEVEL_MIN`.
         """
         caller = self.caller
         first = self.new_attempt(deadline)
@@ -296,7 +319,7 @@ class ClusterSession:
         request = FetchView(volume, self.revision)
         attempts = self.new_attempts()
         stale: View | None = None
-        refused: PermissionDenied | None = None
+        refused: BlockStoreError | None = None
         flight = caller.call_group()
         try:
             candidates = self._candidates(avoid)
@@ -326,6 +349,10 @@ class ClusterSession:
                 view = with_exact_policies(check_response(request, outcome.message))
                 if not self._is_same_cluster(view):
                     attempts.add(address, self._wrong_cluster_error(view))
+                    continue
+                if view.level < LEVEL_MIN:  # Another node may know that this one is merely late.
+                    attempts.add(address, _describe_outdated(view))
+                    refused = _describe_outdated(view) if self._view is None else refused
                     continue
                 if view.revision < self.revision:
                     stale = view  # This node lags. Use its view only if no other node responds.

@@ -6,6 +6,8 @@ records its release's feature level in the control plane. A feature in `LEVELS` 
 clients of every release.
 
 A release adds at most one level, whose row lists all of its new features. A released level never changes.
+Every feature up to `LEVEL_MIN` is always in use: nodes and clients refuse to work beside an older node. What
+older releases stored is still read (docs/formats/control.md lists their levels).
 """
 
 from __future__ import annotations
@@ -13,38 +15,20 @@ from __future__ import annotations
 from typing import Final
 
 LEVELS: Final = {
-    0: "Release 0.1.0, which does not record feature levels.",
-    1: "Nodes report their feature level.",
-    2: "Replacing a lost certificate authority; schedules; copying keys by reference.",
-    3: "Change notifications from volume owners.",
-    4: (
-        "Multipart uploads; access keys for single buckets; the roles edit and join; certificate checks "
-        "for gateways."
-    ),
-    5: (
-        "Exact diffs and rollbacks; safe inode numbers in restored trees; zones by default; faster failover; "
-        "large objects; the audit trail; key rotation; machines; uploads of open files; bucket settings."
-    ),
-    6: (
-        "Known fragment lengths in takeovers; eviction; replacing nodes; audit events for nodes; "
-        "raised default policies; checks of archives; handovers; mirrored sites, settings, holds "
-        "and undo logs; accepting the loss of a journal's tail; sync markers; object versions and locks."
-    ),
-    7: (
-        "Floors of open journal chunks; reports of unreadable fragment files and of refused clients; "
-        "cache leases; the hosts and processes of mounts; public access blocks and ownership controls; "
-        "warnings about the locks of backups; expiry that keeps null versions; forwarded appends; "
-        "sync caches; companion keys in listings; previews of policies."
-    ),
-    8: (
-        "Expiring snapshots before a recursive `rm`, also of file trees; the space of snapshots and clones; "
-        "scopes of certificates; limits for teams; records of fetched secrets."
-    ),
     9: "Restoring snapshots from a backup; later times for replaced objects; outcomes of backup runs.",
 }
 
 LEVEL: Final = max(LEVELS)
 """The feature level of this release."""
+
+LEVEL_MIN: Final = 8
+RELEASE_MIN: Final = "0.6.0"
+"""The level and the name of the previous release, which is the oldest that may run beside this one."""
+
+UPGRADE_PROCEDURE: Final = (
+    "Stop all nodes, clients, mounts and gateways of the cluster, upgrade them, and start every node again. "
+    f"A rolling upgrade needs release {RELEASE_MIN} on all members, so remove those that are dead."
+)
 
 LEVEL_WITH_ACCESS_BLOCKS: Final = 7
 LEVEL_WITH_ARCHIVES: Final = 5

@@ -3,7 +3,7 @@
 `generation.py` makes the decision. Until then the node sends no Raft messages (`RaftNode.is_mute`), responds
 to no takeover and does not announce itself. The steps of a start are safe against power failure:
 
-1. Compare generations. Nothing has changed yet.
+1. Compare generations, and the releases of the peers. Nothing has changed yet.
 2. If the node was restored, mark the disks and then the log as possibly incomplete. The generation is
    unchanged, so the next start reaches the same conclusion.
 3. Make the next generation durable, first on the disks and then in `control/`. A part that is ahead of what
@@ -16,6 +16,7 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import replace
 from typing import Protocol
 
@@ -23,7 +24,8 @@ import trio
 
 from blockstore import config
 from blockstore.backoff import Backoff
-from blockstore.codec.messages import NO_SNAPSHOT, ControlSnapshot, FetchControlSnapshot, PeerHistory
+from blockstore.codec.feature_level import LEVEL_MIN, RELEASE_MIN, UPGRADE_PROCEDURE
+from blockstore.codec.messages import NO_SNAPSHOT, ControlSnapshot, FetchControlSnapshot, FetchVitals, PeerHistory
 from blockstore.codec.wire.general_messages import check_response
 from blockstore.control.dispatcher import check_allowed
 from blockstore.control.generation import (
@@ -36,7 +38,8 @@ from blockstore.control.generation import (
 from blockstore.control.health.no_leader import VoterProbe
 from blockstore.control.liveness import LiveSet
 from blockstore.control.replica import Replica
-from blockstore.errors import BlockStoreError, InvalidRequest, RunsElsewhere, Unavailable, WrongNode
+from blockstore.errors import BlockStoreError, InvalidRequest, RunsElsewhere, WrongNode
+from blockstore.formatting import format_nodes
 from blockstore.ids import DiskId, NodeId
 from blockstore.runtime.interfaces import Address, Clock, IncomingCall, Network, host_port
 
@@ -123,7 +126,8 @@ class GenerationTracker:
 
         Raises:
             RunsElsewhere: Another daemon runs as this node.
-            InvalidRequest: The node is marked as restored, but no peer can have newer state.
+            InvalidRequest: The node is marked as restored, but no peer can have newer state. Or a running
+                member has a release before `RELEASE_MIN`.
         """
         parts, raft = self._parts, self._replica.raft
         self._endpoint = endpoint
@@ -132,8 +136,9 @@ class GenerationTracker:
         if raft.is_alone and parts.is_copy:
             await self.advance()  # clears the mark, so that only one start is refused
             raise only_voter_error(self._replica.me)
-        if not raft.is_alone:
-            verdict = await self._query_peers(endpoint)
+        verdict = None if raft.is_alone else await self._query_peers(endpoint)
+        await self._check_releases()
+        if verdict is not None:
             remembered = max((response.age for response in self._responses.values()), default=0)
             all_stale = isinstance(verdict, RestoredCopy) and verdict.is_all_stale
             await parts.mark_disks_stale(ALL_GENERATIONS if all_stale else max(parts.generation, remembered))
@@ -208,6 +213,29 @@ f"them. Nodes {voters} elect the control plane leader. If a majority of them wer
                     self._leader_changed.set()
                     self._leader_changed = trio.Event()
 
+    async def _check_releases(self) -> None:
+        """Raise InvalidRequest if a member that responds is below `LEVEL_MIN`."""
+        outdated: list[NodeId] = []
+
+        async def check(node: NodeId, address: Address) -> None:
+            request, deadline = FetchVitals(), self._clock.now() + config.ATTEMPT_SECONDS
+            with suppress(BlockStoreError):  # If it starts later, `outdated_peers.py` excludes it.
+                response = await self._network.channel(address).call(request, (), deadline)
+                response.payload.release()
+                if check_response(request, response.message).level < LEVEL_MIN:
+                    outdated.append(node)
+
+        async with trio.open_nursery() as nursery:
+            for record in self._replica.last_known_views.nodes():
+                address = self._replica.address_of(record.node)
+                if record.level < LEVEL_MIN and record.node != self._replica.me and address is not None:
+                    nursery.start_soon(check, record.node, address)
+        if outdated:
+            raise InvalidRequest(
+                f"Node {self._replica.me} did not start, because a release before {RELEASE_MIN} is running "
+                f"on {format_nodes(sorted(outdated))}. Its data is unchanged."
+            ).with_remedy(UPGRADE_PROCEDURE)
+
     def _check_disks(self, own: StartupState) -> None:
         """Raise InvalidRequest if the copy was taken before one of the node's disks was added."""
         disks = None if self._parts is None else self._parts.disks
@@ -253,9 +281,8 @@ f"them. Nodes {voters} elect the control plane leader. If a majority of them wer
             return check_response(request, response.message).peer_history or PeerHistory()
         except WrongNode:
             raise
-        except BlockStoreError as error:
-            # An older release treats the query as a request for a snapshot that it does not have.
-            return PeerHistory() if type(error) is Unavailable else None
+        except BlockStoreError:
+            return None
 
     async def probe_voters(self, voters: Collection[NodeId], deadline: float) -> VoterProbe:
         """Return what responds at the voters' recorded addresses before the deadline.

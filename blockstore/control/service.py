@@ -50,6 +50,7 @@ from blockstore.control.liveness import seconds_to_next_beat
 from blockstore.control.metrics import backup_metrics, health_metrics, member_metrics
 from blockstore.control.relay.exchange import is_relayed
 from blockstore.control.relay.liveness import RelayedLiveSet
+from blockstore.control.outdated_peers import OutdatedPeers
 from blockstore.control.replica import Replica
 from blockstore.control.state.events import EventLog
 from blockstore.control.state.views import NO_ADDRESS_OVERRIDES, AddressOverride, Views
@@ -139,6 +140,7 @@ class ControlPlane:
         if parts is None or not parts.is_copy:
             self._replica.raft.remembered_commit = copied_commit
         self._live = RelayedLiveSet(me, clock.now(), clock.wall())
+        self._outdated = OutdatedPeers(release)
         self._events = EventLog(me, clock.wall())
         self._supervisor = Supervisor(self._replica, clock, self._live, self.event, self)
         self._calls = ControlDispatcher(self._replica, network, clock, self._events, self)
@@ -405,6 +407,7 @@ class ControlPlane:
             links.cut, self.heartbeats.link_watch.lasting(links.cut, now),
             self._replica.raft.is_doubtful and self.me in self.voters,
             second_hand=dict.fromkeys(second_hand, 0) | {brief.node: brief.n_serving for brief in briefs},
+            outdated=self._outdated.list_releases(now),
         )  # fmt: skip
 
     def estimate_cluster_time(self) -> float:
@@ -491,6 +494,11 @@ class ControlPlane:
             if self._cluster and decoded.cluster not in ("", self._cluster):
                 self._log_foreign_cluster(sender, decoded.cluster)
                 return
+            now = self._clock.now()
+            if isinstance(decoded, Heartbeat):
+                self._outdated.on_heartbeat(sender, decoded.release, now)
+            if self._outdated.excludes(sender, now):
+                return
             match decoded:
                 case RaftEnvelope():
                     self._replica.raft.on_message(sender, decoded.body)
@@ -516,7 +524,8 @@ class ControlPlane:
 
     def _send_raft(self, to: NodeId, body: bytes) -> None:
         """Send a Raft message to a node over the bus."""
-        self._bus.send(to, self._wire.encode_bus(RaftEnvelope(body, self._cluster)))
+        if not self._outdated.excludes(to, self._clock.now()):
+            self._bus.send(to, self._wire.encode_bus(RaftEnvelope(body, self._cluster)))
 
     # --- running
 

@@ -15,7 +15,7 @@ from typing import TypeVar
 import outcome
 import trio
 
-from blockstore.client.cluster import ClusterSession
+from blockstore.client.cluster import ClusterSession, OutdatedCluster
 from blockstore.client.credentials import check_server
 from blockstore.client.location import parse_seeds
 from blockstore.client.timeouts import TimeLimit, seconds
@@ -67,6 +67,10 @@ async def connect_peer(
     if isinstance(reply, outcome.Value):  # A filtered listing would look like deletions.
         raise needs_whole_store(f"Mirroring with peer {name!r}")
     error = reply.error
+    if isinstance(error, OutdatedCluster):
+        raise InvalidRequest(f"Mirroring pauses until peer {name!r} is upgraded. {error}").with_remedy(
+            "Upgrade the peer. Copying then resumes where it stopped, and a forced promotion works meanwhile."
+        ) from error
     if isinstance(error, Unavailable | PermissionDenied | ProtocolViolation):
         kind = next(k for k in (Unavailable, PermissionDenied, ProtocolViolation) if isinstance(error, k))
         failure = kind(f"Cannot connect to peer {name!r} at {address}. {error}")

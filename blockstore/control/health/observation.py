@@ -11,7 +11,6 @@ from blockstore.codec.files.control_record import VolumeRecord
 from blockstore.codec.messages import RepairFacts, SpaceReport
 from blockstore.control.health.checks.evicted_nodes import find_unfit
 from blockstore.control.health.checks.expiry import estimate_cluster_time
-from blockstore.control.health.checks.machines import OLDEST_RELEASE
 from blockstore.control.health.data_ports import find_blocked_ports
 from blockstore.control.health.eviction import ProbeVerdict
 from blockstore.control.health.links import Link
@@ -54,6 +53,8 @@ class ClusterObservation:
     address_advice: str = ""  # what to do about voters that are not at their recorded addresses
     second_hand: Mapping[NodeId, int] = field(default_factory=dict[NodeId, int])
     """The live nodes whose reports are relayed and cover only disks, and how many volumes each serves."""
+    outdated: Mapping[NodeId, str] = field(default_factory=dict[NodeId, str])
+    """The release of each node that counts as offline because it is too old (`control/outdated_peers.py`)."""
     _unfit: list[frozenset[NodeId]] = field(
         default_factory=list[frozenset[NodeId]], init=False, compare=False
     )
@@ -65,7 +66,7 @@ class ClusterObservation:
 
     def release_of(self, node: NodeId) -> str:
         """Return the release that a node runs, or "" if it is not known yet."""
-        return (self.machines[node].release or OLDEST_RELEASE) if node in self.machines else ""
+        return self.machines[node].release if node in self.machines else self.outdated.get(node, "")
 
     def cluster_time(self, views: Views) -> float:
         """Estimate the time that a majority of the clocks has reached."""

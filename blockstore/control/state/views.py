@@ -14,6 +14,7 @@ from typing import Any, TypeVar, cast
 
 from msgspec.structs import replace
 
+from blockstore.codec.feature_level import LEVEL_MIN
 from blockstore.codec.files.control_record import (
     JOIN_PREFIX,
     ArchiveAccessRecord,
@@ -465,7 +466,8 @@ class Views:
     def common_level(self) -> int:
         """Return the highest feature level that all members support, including those that are down.
 
-        Nothing that requires a higher level may be written (`codec/feature_level.py`).
+        Nothing that requires a higher level may be written. A member below `LEVEL_MIN` takes no part in the
+        cluster until it is upgraded, so it does not count (`codec/feature_level.py`).
         """
         return self.cached(_common_level, ("node/",))
 
@@ -708,7 +710,7 @@ def _nodes_by_machine(views: Views) -> Mapping[str, tuple[NodeId, ...]]:
 
 
 def _common_level(views: Views) -> int:
-    return min((node.level for node in views.nodes()), default=0)
+    return max(LEVEL_MIN, min((node.level for node in views.nodes()), default=0))
 
 
 def _disks_by_node(views: Views) -> Mapping[NodeId, tuple[DiskRecord, ...]]:

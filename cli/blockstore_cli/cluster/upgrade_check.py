@@ -5,7 +5,9 @@ from __future__ import annotations
 import click
 
 from blockstore.admin.upgrade_plan import UpgradePlan, plan_upgrade
+from blockstore.client.cluster import OutdatedCluster
 from blockstore.formatting import format_nodes
+from blockstore.version import RELEASE
 from blockstore_cli.output import print_result
 from blockstore_cli.settings import StoreCommand, example, settings
 
@@ -18,12 +20,18 @@ def upgrade_check() -> None:
     if there is one or the upgrade is complete. If something blocks the upgrade, the command prints the reason
     and exits with code 1.
     """
-    with settings().open() as store:
-        status = store.status()
-        vitals = [node.told for node in store.vitals()]
-        hosts = {int(node.node): node.host_id for node in store.nodes()}
-    releases = {int(node.node): node.release for node in vitals}
-    plan = plan_upgrade(status, releases, levels={int(node.node): node.level for node in vitals}, hosts=hosts)
+    try:
+        with settings().open() as store:
+            status = store.status()
+            vitals = [node.told for node in store.vitals()]
+            hosts = {int(node.node): node.host_id for node in store.nodes()}
+    except OutdatedCluster as error:
+        releases, n_nodes = dict[int, str](), 0
+        plan = UpgradePlan(RELEASE, (), 0, (f"{error} {error.next_step}",))
+    else:
+        releases, n_nodes = {int(node.node): node.release for node in vitals}, len(status.nodes)
+        levels = {int(node.node): node.level for node in vitals}
+        plan = plan_upgrade(status, releases, levels=levels, hosts=hosts)
     report = {
         "release": plan.release,
         "level": plan.level,
@@ -34,7 +42,7 @@ def upgrade_check() -> None:
         "obstacles": list(plan.obstacles),
         "warnings": list(plan.warnings),
     }
-    print_result(report, "\n".join((_format_next_step(plan, len(status.nodes), releases), *plan.warnings)))
+    print_result(report, "\n".join((_format_next_step(plan, n_nodes, releases), *plan.warnings)))
     click.get_current_context().exit(1 if plan.obstacles else 0)
 
 

@@ -86,7 +86,7 @@ PURE_MODULES = {
     "consensus": "election heartbeats leader log_view membership raft raft_replay recovered_logs",
     "control": """
         admission assignment balancing capacities earlier_leases generation liveness lost_commits
-        metrics node_selection peer_clocks recovery requested_volumes scope_filters
+        metrics node_selection outdated_peers peer_clocks recovery requested_volumes scope_filters
     """,
     "control/health": "*",
     "control/health/checks": "*",

@@ -132,4 +132,7 @@ def run_checks(
     slow = (disk for node in observed.live for disk in report_of(observed, node).slow)
     yield from machines.check_slow_disks(views, slow_disks(views, observed.live, slow) - evicted_disks(views))
     levels = {node.node: node.level for node in views.nodes() if node.incarnation or node.level}
-    yield from machines.check_releases({node: machine.release for node, machine in heard.items()}, levels)
+    if observed.outdated:
+        yield machines.report_outdated(observed.outdated)
+    else:
+        yield from machines.check_releases({node: machine.release for node, machine in heard.items()}, levels)

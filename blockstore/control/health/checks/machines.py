@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from statistics import median_low
 
-from blockstore.codec.feature_level import LEVEL, LEVELS
+from blockstore.codec.feature_level import LEVEL, LEVEL_MIN, LEVELS, RELEASE_MIN
 from blockstore.control.health.checks.evicted_nodes import describe_ownership
 from blockstore.control.health.findings import Concern, Finding, HealthCode
 from blockstore.control.state.views import Views
@@ -27,9 +27,6 @@ DISK_PUT_BACK = HealthCode("disk-put-back", "disk", Concern.REDUNDANCY, remedy="
 
 CLOCK_SECONDS = 60.0
 """The smallest reported clock skew. Queueing delays of heartbeats are always shorter."""
-
-OLDEST_RELEASE = "0.1.0"
-"""The release whose heartbeats do not include a release name."""
 
 
 def wrong_clocks(ahead: Mapping[NodeId, float]) -> dict[NodeId, float]:
@@ -89,21 +86,31 @@ def check_restored_disks(disks: Iterable[DiskId], obstacle: str) -> Iterable[Fin
         )
 
 
+def report_outdated(releases: Mapping[NodeId, str]) -> Finding:
+    """Report the running nodes that the others ignore because of their release."""
+    return RELEASES_DIFFER.finding(
+        severity="warning",
+        what=f"Some nodes run a release before {RELEASE_MIN}: {_list_by_value(releases)}.",
+        impact="These nodes count as offline, because they cannot read what the other nodes write.",
+        recovery="Each node rejoins the cluster when it starts with a newer release.",
+        action="Stop these nodes, install the release that the other nodes run, and start them again.",
+    )
+
+
 def check_releases(releases: Mapping[NodeId, str], levels: Mapping[NodeId, int]) -> Iterable[Finding]:
     """Report nodes that differ in release or feature level.
 
     `releases` covers the live nodes. `levels` covers all members, because one that is down also holds new
     features back.
     """
-    names = {node: release or OLDEST_RELEASE for node, release in releases.items()}
     differences: list[str] = []
-    if len(set(names.values())) > 1:
-        differences.append(f"The nodes run different releases: {_list_by_value(names)}.")
+    if len(set(releases.values())) > 1:
+        differences.append(f"The nodes run different releases: {_list_by_value(releases)}.")
     if len(set(levels.values())) > 1:
         differences.append(f"The nodes support different feature levels: {_list_by_value(levels)}.")
     if not differences:
         return
-    common_level = min(levels.values(), default=0)
+    common_level = max(LEVEL_MIN, min(levels.values(), default=0))
     waiting = [LEVELS[level] for level in range(common_level + 1, LEVEL + 1)]
     if max(levels.values(), default=0) > LEVEL:  # The leader is upgraded last, so it may not know them.
         waiting.append("The new features in the changelog of the newest release.")
