@@ -7,7 +7,6 @@ import os
 from blockstore.admin.node_requests import call_node, fetch_node_address
 from blockstore.client.cluster import ClusterSession, may_retry
 from blockstore.client.timeouts import TimeLimit, seconds
-from blockstore.codec.feature_level import LEVEL_WITH_DISK_REMOVAL
 from blockstore.codec.wire.disk_messages import DiskRemoval, RemoveDisk
 from blockstore.codec.wire.general_messages import check_fields
 from blockstore.errors import BlockStoreError, LastCopy, NotFound, Unavailable
@@ -28,7 +27,6 @@ async def request_removal(
 ) -> DiskRemoval:
     """Send a `RemoveDisk` request to the disk's node, retrying until the timeout."""
     deadline = cluster.caller.now() + seconds(timeout)
-    await cluster.require_level(LEVEL_WITH_DISK_REMOVAL, "removing disks", timeout)
     if isinstance(disk, str | os.PathLike):  # A retry could not find the directory of a removed disk.
         plan = await _send(cluster, node, RemoveDisk("find", DiskId(0), os.fspath(disk)), deadline)
         disk = plan.disk

@@ -6,7 +6,6 @@ from collections.abc import Callable
 
 from blockstore.admin.node_info import query_all_nodes
 from blockstore.client.cluster import ClusterSession
-from blockstore.codec.feature_level import LEVEL_WITH_RETENTION
 from blockstore.codec.messages import Fact, FetchRetention, RetentionReport, Status
 from blockstore.config import ATTEMPT_SECONDS
 from blockstore.control.health.checks.space import DISK_OUT_OF_INODES
@@ -20,9 +19,6 @@ async def fetch_retention(
     cluster: ClusterSession, wall: Callable[[], float], deadline: float
 ) -> RetentionReport:
     """Combine the reports of all live nodes. Shortly before the deadline, return an incomplete one."""
-    view = await cluster.retry(lambda: cluster.fetch_view("", deadline), deadline)
-    if view.level < LEVEL_WITH_RETENTION:
-        return RetentionReport((), is_complete=False)
     while True:
         responses, silent = await query_all_nodes(cluster, FetchRetention(), deadline, wall)
         is_measured = all(report.is_complete for report, _ in responses)
@@ -32,10 +28,10 @@ async def fetch_retention(
         await cluster.caller.sleep(RETENTION_RETRY_SECONDS)
 
 
-def describe_retention(report: RetentionReport, status: Status) -> tuple[list[tuple[str, str]], bool]:
+def describe_retention(report: RetentionReport) -> tuple[list[tuple[str, str]], bool]:
     """Return the size and the description of each choice, and whether a later report may have more."""
     rows = [(format_size(choice.freed_bytes), describe_choice(choice)) for choice in report.choices]
-    return rows, not report.is_complete and (status.level or 0) >= LEVEL_WITH_RETENTION
+    return rows, not report.is_complete
 
 
 def list_inode_facts(status: Status) -> list[Fact]:

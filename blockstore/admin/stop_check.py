@@ -1,7 +1,7 @@
 """The client's own check of the cluster's verdict that a node or machine can be stopped safely.
 
-The nodes do not notice a blocked data port if it was blocked seconds ago, if it is blocked only for clients,
-or if they run an older release. Nor do they notice that an idle disk hangs.
+The nodes do not notice a blocked data port if it was blocked seconds ago, or if it is blocked only for
+clients. Nor do they notice that an idle disk hangs.
 """
 
 from __future__ import annotations

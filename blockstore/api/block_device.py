@@ -41,7 +41,7 @@ from blockstore.devices.reading import (
     find_data,
     read_range,
 )
-from blockstore.devices.rollback import OnRestored, check_nodes, has_changes, roll_back
+from blockstore.devices.rollback import OnRestored, has_changes, roll_back
 from blockstore.devices.writing import DeviceWriter
 from blockstore.errors import InvalidRequest, PreconditionFailed
 from blockstore.models.block import RangeChange, check_range, check_size
@@ -309,7 +309,6 @@ class BlockDevice(VolumeBase[DeviceSnapshot]):
                 For a writable handle, this includes a gateway that lost the device to an open for writing.
         """
         record = (await self.at(snapshot, timeout=timeout))._record
-        await check_nodes(self._session, timeout)
         if self._writer is None and not force:
             await check_unclaimed(self._session, timeout)
         if not await has_changes(self._session, record, timeout):

@@ -431,9 +431,6 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
     async def rename(self, name: str, to: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
         """Rename an object atomically, without moving its data.
 
-        While any node runs release 0.1.0, renaming an object larger than 128 KiB is not atomic. The object
-        then briefly has both names.
-
         Args:
             name: The current name.
             to: The new name. An existing object with this name is replaced.
@@ -755,7 +752,7 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
             The rules with their IDs.
 
         Raises:
-            InvalidRequest: A rule is invalid, or a node runs an older release. Nothing was changed.
+            InvalidRequest: A rule is invalid. Nothing was changed.
             PermissionDenied: The credential needs the role `write`. Nothing was changed.
             Unavailable: The timeout expired. The rules may be stored but unconfirmed. Repeat the call.
         """

@@ -13,8 +13,8 @@ from blockstore.models.multipart import FileUploadKeys, UploadKeys
 async def fetch_totals(session: VolumeSession) -> tuple[int, int] | None:
     """Return the number and total size of the objects, or None if the caller must list them.
 
-    The counter includes unfinished uploads and versions, which `du` does not count. It is also unusable if a
-    node runs an older release, if the credential does not cover it, or while the owner is still counting.
+    The counter includes unfinished uploads and versions, which `du` does not count. It is also unusable if
+    the credential does not cover it, or while the owner is still counting.
     """
     try:
         usage = await fetch_volume_usage(session, OPERATION_SECONDS)

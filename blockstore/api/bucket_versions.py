@@ -52,7 +52,7 @@ class VersionMethods:
         Versioning cannot be turned off again.
 
         Raises:
-            InvalidRequest: A locked bucket cannot be suspended, or a node runs an older release.
+            InvalidRequest: A locked bucket cannot be suspended.
             PermissionDenied: The credential needs the role `write`. Nothing was changed.
         """
         from blockstore.client.versions import change_versioning, fetch_versioning
@@ -82,8 +82,7 @@ class VersionMethods:
             remove_default: Give new versions no retention. Existing versions keep theirs.
 
         Raises:
-            InvalidRequest: Only one of `mode` and `days` was given, they were combined with `remove_default`,
-                or a node runs an older release.
+            InvalidRequest: Only one of `mode` and `days` was given, or either with `remove_default`.
             PermissionDenied: The credential needs the role `write`. Nothing was changed.
         """
         from blockstore.client.versions import change_versioning

@@ -188,11 +188,7 @@ async def wait_for_cluster(
         hint = " Check the address and that a node is running there."
         if not location.credentials:
             hint += " If the cluster uses TLS, you also need to pass a credential."
-        unreachable = Unavailable(f"Cannot connect to {location}. {error}{hint}")
-        may_be_tls = not location.credentials and not location.neighbour
-        if may_be_tls and code_of(error) is ErrorCode.PEER_CLOSED:  # TLS nodes up to release 0.2.0 do this.
-            unreachable.next_step = CREDENTIALS_HINT
-        raise unreachable from error
+        raise Unavailable(f"Cannot connect to {location}. {error}{hint}") from error
     except PermissionDenied as error:
         if location.credentials or code_of(error) is not ErrorCode.CREDENTIALS_REQUIRED:
             raise

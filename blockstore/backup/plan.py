@@ -109,9 +109,8 @@ def make_plan(
         if entry.name != taken.name and (entry.name in published or entry.created < over)
     ]
     ahead = next_number(map(order_of, of_name), taken.created)
-    has_exact_diffs = volume.has_exact_diffs()
-    exact = has_exact_diffs and (part is None or part.version.exact)
-    trusts_base = has_exact_diffs and base is not None and base.version.exact
+    exact = part is None or part.version.exact
+    trusts_base = base is not None and base.version.exact
     since = snapshot_of(base) if trusts_base else None
     return BackupPlan(
         taken, since, base, part, left, unread, stale, notes, number, *ahead, follows, exact, trusts_base

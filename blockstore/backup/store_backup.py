@@ -432,7 +432,7 @@ def _fetch_archives(store: BackupSource) -> tuple[SavedArchive, ...] | None:
     """Return the store's archives, including those that may be completed soon, or None if unknown."""
     try:
         views = [view for view in store.archives() if view.state != "forgetting"]
-    except BlockStoreError as error:  # Nodes of release 0.3.0 do not list them for a scheduled backup.
+    except PermissionDenied as error:
         log.info("archives_not_backed_up why=%s", error)
         return None
     return tuple(SavedArchive(view.name, view.repository, view.backup_name) for view in views)
@@ -456,7 +456,7 @@ def _fetch_schedules(store: BackupSource) -> tuple[tuple[SavedSchedule, ...], tu
                 for view in store.backup_schedules()
             ),
         )
-    except BlockStoreError as error:  # nodes of an older release have none
+    except PermissionDenied as error:
         log.info("schedules_not_backed_up why=%s", error)
         return (), ()
 

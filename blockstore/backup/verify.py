@@ -193,11 +193,6 @@ def schedule_repair(repository: Repository, damaged: Set[str]) -> None:
         for name in damaged:
             if name.startswith("listings/") or is_snapshot_path(name):  # Any record makes runs examine them.
                 repository.record_damaged(hashlib.sha256(name.encode()).digest())
-    # Releases before 0.3.0 read only these notes.
-    for volume in (
-        {file.version.name for file in repository.versions("", {}, with_snapshots=False)} if packs else ()
-    ):
-        repository.retire_packs(volume, packs)
 
 
 def record_damage_in(repository: Repository, version: VersionRecord) -> None:

@@ -6,7 +6,6 @@ from msgspec.structs import replace
 
 from blockstore.client.session import VolumeSession
 from blockstore.client.versions import change_versioning, fetch_versioning
-from blockstore.codec.feature_level import LEVEL_WITH_VERSIONS
 from blockstore.codec.messages import SkipSequences
 from blockstore.codec.versions import VersioningSetting
 from blockstore.config import OPERATION_SECONDS
@@ -25,10 +24,7 @@ def describe_versioning(setting: VersioningSetting | None) -> str:
 
 async def skip_used_ids(session: VolumeSession, sequence: int) -> None:
     """Keep later versions clear of the IDs that a lost bucket used before and after `sequence`."""
-    if await session.cluster.supports_level(LEVEL_WITH_VERSIONS, OPERATION_SECONDS):
-        await session.request(
-            SkipSequences(choose_skip_target(sequence, session.cluster.rng)), OPERATION_SECONDS
-        )
+    await session.request(SkipSequences(choose_skip_target(sequence, session.cluster.rng)), OPERATION_SECONDS)
 
 
 async def start_versioning(session: VolumeSession, state: str) -> bool:

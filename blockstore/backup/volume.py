@@ -35,7 +35,7 @@ from blockstore.codec.messages import (
     WriteMany,
 )
 from blockstore.config import OPERATION_SECONDS
-from blockstore.errors import BlockStoreError, Corrupt, NotFound, PermissionDenied, Unavailable, data_of
+from blockstore.errors import BlockStoreError, Corrupt, NotFound, PermissionDenied, data_of
 from blockstore.runtime.interfaces import Buffer
 
 T = TypeVar("T")
@@ -124,12 +124,6 @@ class BackupVolume:
 
     # --- Keys
 
-    def has_exact_diffs(self) -> bool:
-        """Return True if the owner's diffs list every changed key, as they do from feature level 5 on."""
-        return self._run_in_session(
-            lambda session: fetch_changes(session, 0, 0, b"", b"", OPERATION_SECONDS)
-        ).exact
-
     def changes(self, since: int, until: int, start: bytes) -> Iterator[Sequence[KeyChange]]:
         """Yield pages of all keys that may differ between two snapshots, from the key `start` on."""
         while True:
@@ -138,11 +132,6 @@ class BackupVolume:
                     session, since, until, start, b"", OPERATION_SECONDS
                 )  # type: ignore[misc]
             )
-            if not page.exact:
-                raise Unavailable(
-                    f"The node that now serves {self.view.name!r} has not yet learned that the cluster "
-                    "upgrade is complete."
-                ).with_remedy("Run the backup again.")
             if page.changes:
                 yield page.changes
             if not page.next:

@@ -8,8 +8,6 @@ from blockstore.client.volume_settings import SETTINGS_BY_KIND, change_setting, 
 from blockstore.codec.messages import EXPIRY_SETTING, QUOTA_SETTING
 from blockstore.config import OPERATION_SECONDS
 from blockstore.expiry import control_requests as expiry_control
-from blockstore.expiry.rules import decode_rules
-from blockstore.expiry.rules_driver import require_level_for
 
 QUOTA, RULES = QUOTA_SETTING, EXPIRY_SETTING
 """The keys of a backup version's `volume_settings`."""
@@ -33,7 +31,6 @@ def restore_volume_setting(volume: BackupVolume, name: str, value: bytes) -> Non
 
     async def work(session: VolumeSession) -> None:
         if name == EXPIRY_SETTING:
-            await require_level_for(session, decode_rules(value), OPERATION_SECONDS)
             # First, so that a crash cannot leave the rules enabled or unreported.
             await expiry_control.suspend(session, OPERATION_SECONDS)
         if await fetch_setting(session, name, OPERATION_SECONDS) != value:

@@ -44,15 +44,10 @@ def safe_seal_length(states: Sequence[FragmentState], k: int, *, is_complete: bo
     of the others that `k` members have, or else the shortest of the others.
     """
     sealed = [state.length for state in states if state.sealed]
-    known_lengths = [state.length for state in states if _is_known(state)]
+    known_lengths = [state.length for state in states if state.is_known]
     if sealed or known_lengths:
         return min(sealed or known_lengths)
     lengths = sorted((state.length for state in states), reverse=True)
     if len(lengths) == 1:
         return lengths[0] if is_complete else None
     return lengths[min(k, len(lengths) - 1) - 1]
-
-
-def _is_known(state: FragmentState) -> bool:
-    """Return True if the length is known. Older releases cannot tell, so their intact fragments count."""
-    return not (state.doubtful or state.damaged) if state.is_known is None else state.is_known

@@ -1,8 +1,4 @@
-"""Creating and fetching S3 access keys, including in a partly upgraded cluster.
-
-A node of an earlier release closes the connection on an unknown message, which fails every other call on that
-connection. Access key requests are therefore sent only to nodes that have reported support for them.
-"""
+"""Creating and fetching S3 access keys."""
 
 from __future__ import annotations
 
@@ -17,14 +13,12 @@ from blockstore import config
 from blockstore.client.cluster import HEDGE_SECONDS, ClusterSession, may_retry
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.access_key import NAME_CHARS_MAX, SALT_BYTES, check_secret, plain_role
-from blockstore.codec.feature_level import LEVEL_WITH_KEY_OPTIONS
 from blockstore.codec.messages import (
     AccessKeyView,
     CreateAccessKey,
     CreateExtendedKey,
     CredentialView,
     FetchAccessKey,
-    FetchView,
     View,
 )
 from blockstore.codec.wire.general_messages import Request, check_fields, check_response
@@ -102,21 +96,16 @@ async def create_access_key(
     salt = secrets.token_hex(SALT_BYTES)
     message = CreateAccessKey(name, role, tuple(buckets), salt, cluster.next_request())
     if pairs or secret is not None:
-        feature = "access keys with prefixes or a supplied secret"
-        await cluster.require_level(LEVEL_WITH_KEY_OPTIONS, feature, timeout)
         pairs = tuple((bucket, prefix) for bucket, prefix in pairs)
         message = CreateExtendedKey(name, role, message.buckets, salt, message.request, pairs, secret)
-    response = await call_upgraded_node(cluster, message, timeout)
-    return key_of_view(response)
+    return key_of_view(await call_any_node(cluster, message, timeout))
 
 
 async def fetch_access_key(cluster: ClusterSession, name: str, timeout: TimeLimit) -> AccessKey:
     """Fetch an existing S3 access key by name, including its secret."""
     if isinstance(name, str) and not is_valid_key_name(name):
         raise NotFound("access key with that name", "access key", "")
-    response = await call_upgraded_node(
-        cluster, FetchAccessKey(name, knows_prefixes=True), timeout, HEDGE_SECONDS
-    )
+    response = await call_any_node(cluster, FetchAccessKey(name, knows_prefixes=True), timeout, HEDGE_SECONDS)
     return key_of_view(response)
 
 
@@ -145,18 +134,17 @@ def with_plain_roles(credentials: Iterable[CredentialView]) -> list[CredentialVi
     return [replace(credential, role=plain_role(credential.role)) for credential in credentials]
 
 
-async def call_upgraded_node(
+async def call_any_node(
     cluster: ClusterSession,
     message: Request[A],
     timeout: TimeLimit,
     hedge_seconds: float = config.ATTEMPT_SECONDS,
 ) -> A:
-    """Send a control plane request to a node that supports access keys.
+    """Send a control plane request to the leader or, if that is slow, to another node.
 
     After `hedge_seconds` seconds without a response, the next node is tried concurrently.
 
     Raises:
-        InvalidRequest: No node supports access keys.
         Unavailable: The timeout expired.
     """
     check_fields(message)
@@ -174,49 +162,34 @@ async def call_upgraded_node(
 async def _try_each_node(
     cluster: ClusterSession, message: Request[A], deadline: float, patience_s: float
 ) -> A:
-    """Probe the nodes in turn, with hedging, and send the request to one that supports it."""
-    caller, probe = cluster.caller, FetchView()
+    """Send the request to the nodes in turn, with hedging, and return the first response."""
+    caller = cluster.caller
     waiting = _rank_addresses(cluster, await cluster.fetch_view("", deadline))
-    failure: BlockStoreError | None = None
+    failure: BlockStoreError = DeadlineExceeded("No node responded.")
     n_in_flight = 0
     flight = caller.call_group()
-
-    def start(address: Address, request: Request[object]) -> None:
-        """Start a call to a node without waiting for the response."""
-        nonlocal n_in_flight
-        n_in_flight += 1
-        until = min(deadline, caller.now() + config.ATTEMPT_SECONDS)
-        flight.start((address, request is probe), address, request, (), until)
-
     try:
-        while waiting or n_in_flight:
-            if waiting and not n_in_flight:
-                start(waiting.pop(0), probe)
+        while (waiting or n_in_flight) and caller.now() < deadline:
+            if waiting:
+                address = waiting.pop(0)
+                flight.start(
+                    address, address, message, (), min(deadline, caller.now() + config.ATTEMPT_SECONDS)
+                )
+                n_in_flight += 1
             completed = await flight.next(min(deadline, caller.now() + patience_s) if waiting else deadline)
             if completed is None:
-                if not waiting or caller.now() >= deadline:
-                    raise failure or DeadlineExceeded("No node that supports access keys responded.")
-                start(waiting.pop(0), probe)
                 continue
             n_in_flight -= 1
-            (address, is_probe), outcome = completed
-            if isinstance(outcome, BlockStoreError):
-                if not may_retry(outcome):
-                    raise outcome
-                failure = outcome
-                continue
-            outcome.payload.release()
-            if not is_probe:
+            _, outcome = completed
+            if not isinstance(outcome, BlockStoreError):
+                outcome.payload.release()
                 return check_response(message, outcome.message)
-            # This field was introduced together with access keys.
-            if check_response(probe, outcome.message).own_level:
-                start(address, message)
+            if not may_retry(outcome):
+                raise outcome
+            failure = outcome
     finally:
         flight.abandon()
-    raise failure or InvalidRequest(
-        "The nodes run a release that does not support access keys or the roles edit and join. Upgrade the "
-        "nodes."
-    )
+    raise failure
 
 
 def _rank_addresses(cluster: ClusterSession, view: View) -> list[Address]:

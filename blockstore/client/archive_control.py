@@ -7,7 +7,6 @@ from collections.abc import Callable
 from blockstore.client.acting_key import ACTING_KEY
 from blockstore.client.cluster import ClusterSession
 from blockstore.client.timeouts import TimeLimit, seconds
-from blockstore.codec.feature_level import LEVEL_WITH_ARCHIVE_CHECKS, LEVEL_WITH_ARCHIVES
 from blockstore.codec.messages import (
     ArchiveView,
     ChangeArchive,
@@ -21,10 +20,8 @@ from blockstore.ids import RequestId
 
 
 async def fetch_archives(cluster: ClusterSession, timeout: TimeLimit) -> list[ArchiveView]:
-    """Fetch all archives, sorted by name. There are none below feature level 5."""
+    """Fetch all archives, sorted by name."""
     deadline = cluster.caller.now() + seconds(timeout)
-    if not await cluster.supports_level(LEVEL_WITH_ARCHIVES, timeout):
-        return []
     response = await cluster.control(ListArchives(), deadline)
     return sorted(response.archives, key=lambda archive: archive.name)
 
@@ -39,11 +36,9 @@ async def change_archive(
     """Apply an action, and return the archive's current record, or None if it has none.
 
     Raises:
-        InvalidRequest: A node runs an older release.
         PreconditionFailed: The archive's state does not allow the action. Nothing was changed.
         Unavailable: The timeout expired. The change may or may not have happened.
     """
-    await cluster.require_level(LEVEL_WITH_ARCHIVES, "archives", timeout)
     message = ChangeArchive(action, archive, cluster.next_request(), recall, ACTING_KEY.get())
     check_fields(message)
     deadline = cluster.caller.now() + seconds(timeout)
@@ -56,8 +51,7 @@ async def change_checks(
     build: Callable[[RequestId], RecordArchiveCheck | SetArchiveAccess],
     timeout: TimeLimit,
 ) -> None:
-    """Send a result or a setting of the checks. Raise InvalidRequest if a node runs an older release."""
-    await cluster.require_level(LEVEL_WITH_ARCHIVE_CHECKS, "checks of archives", timeout)
+    """Send a result or a setting of the checks."""
     message = build(cluster.next_request())
     check_fields(message)
     await cluster.control(message, cluster.caller.now() + seconds(timeout))

@@ -74,23 +74,11 @@ async def fetch_sharing(session: VolumeSession, timeout: TimeLimit) -> Sharing:
     view = await session.fetch_view(timeout)
     cluster = session.cluster
     response = await cluster.control(ListVolumes(view.kind), cluster.caller.now() + seconds(timeout))
-    clones = tuple(sorted(volume.name for volume in response.volumes if _is_clone_of(volume, view)))
+    clones = tuple(sorted(volume.name for volume in response.volumes if view.volume in volume.bases))
     if not clones:
         return Sharing((), 0, 0)
     stats = (await session.request(VolumeInfo(), timeout)).facts
-    stored = int(stats["stored_bytes"])  # Owners of older releases report only this.
-    return Sharing(
-        clones,
-        int(stats.get("shared_with_clones_bytes", stored)),
-        int(stats.get("clones_would_copy_bytes", stored * len(clones))),
-    )
-
-
-def _is_clone_of(clone: VolumeView, base: VolumeView) -> bool:
-    """Return True if `base` is one of the volumes that `clone` is based on."""
-    if clone.bases:
-        return base.volume in clone.bases
-    return clone.clone_of.partition("@")[0] == base.name  # Older nodes do not report `bases`.
+    return Sharing(clones, int(stats["shared_with_clones_bytes"]), int(stats["clones_would_copy_bytes"]))
 
 
 async def flatten(session: VolumeSession, timeout: TimeLimit) -> VolumeView:

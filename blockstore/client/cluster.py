@@ -25,7 +25,7 @@ from blockstore.chunk.forwarding import ForwardingPolicy
 from blockstore.chunk.node_table import address_in
 from blockstore.client.exact_policies import with_exact_policies
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.feature_level import LEVEL_MIN, RELEASE_MIN, UPGRADE_PROCEDURE
+from blockstore.codec.feature_level import LEVEL, LEVEL_MIN, RELEASE_MIN, UPGRADE_PROCEDURE
 from blockstore.codec.messages import FetchView, View, VolumeView
 from blockstore.codec.wire.general_messages import Request, check_fields, check_response
 from blockstore.config import read_switch
@@ -115,7 +115,8 @@ class AttemptLog:
         return "once" if self.count == 1 else f"{self.count} times"
 
 
-def _describe_outdated(view: View) -> OutdatedCluster:
+def describe_outdated(view: View) -> OutdatedCluster:
+    """Return the error for a view that is below `LEVEL_MIN`."""
     return OutdatedCluster(
         f"Cluster {view.cluster!r} has a node with a release before {RELEASE_MIN}, which this release does "
         f"not support. The cluster is at feature level {view.level}, and the minimum is {LEVEL_MIN}."
@@ -160,7 +161,7 @@ class ClusterSession:
         self.rng = rng
         self.nodes = NodeTable(host_id)
         self.forwarding = ForwardingPolicy(self.nodes)
-        self._may_forward = read_switch("BLOCKSTORE_FORWARD", default=True)
+        self.forwarding.is_enabled = read_switch("BLOCKSTORE_FORWARD", default=True)
         self.forwarding.is_forced = read_switch("BLOCKSTORE_FORWARD", default=False)
         self.session = SessionId(rng.getrandbits(63))
         self._next_number = 1
@@ -260,7 +261,7 @@ class ClusterSession:
         """
         if view.level < LEVEL_MIN:
             if self._view is None:
-                raise _describe_outdated(view)
+                raise describe_outdated(view)
             return
         if view.revision < self.revision or not self._is_same_cluster(view):
             return
@@ -275,7 +276,6 @@ class ClusterSession:
             self._addresses = {node.node: address_in(view, node) for node in view.nodes}
             self.nodes.update(view)
             self._outdated.clear()
-        self.forwarding.is_enabled = self._may_forward
         self._view = view
 
     def _is_same_cluster(self, view: View) -> bool:
@@ -316,7 +316,7 @@ class ClusterSession:
         caller = self.caller
         first = self.new_attempt(deadline)
         calls: list[Attempt] = []
-        request = FetchView(volume, self.revision)
+        request = FetchView(volume, self.revision, LEVEL)
         attempts = self.new_attempts()
         stale: View | None = None
         refused: BlockStoreError | None = None
@@ -351,8 +351,8 @@ class ClusterSession:
                     attempts.add(address, self._wrong_cluster_error(view))
                     continue
                 if view.level < LEVEL_MIN:  # Another node may know that this one is merely late.
-                    attempts.add(address, _describe_outdated(view))
-                    refused = _describe_outdated(view) if self._view is None else refused
+                    attempts.add(address, describe_outdated(view))
+                    refused = describe_outdated(view) if self._view is None else refused
                     continue
                 if view.revision < self.revision:
                     stale = view  # This node lags. Use its view only if no other node responds.
@@ -428,7 +428,7 @@ class ClusterSession:
 
     async def _fetch_view_from(self, name: str, node: Address, deadline: Deadline) -> View:
         """Fetch and cache one node's view, which includes the named volume if it exists."""
-        message = FetchView(name, self.revision)
+        message = FetchView(name, self.revision, LEVEL)
         response = await self.caller.call(node, message, (), self.new_attempt(deadline))
         response.payload.release()
         view = with_exact_policies(check_response(message, response.message))

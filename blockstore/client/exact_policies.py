@@ -1,7 +1,6 @@
-"""Restoration of the policy texts that nodes simplify for older clients.
+"""Restoration of the policy texts that nodes of release 0.6.0 simplify.
 
-Clients below feature level 5 parse `VolumeView.policy` and reject `domain=machine` and `class=`. Nodes cannot
-tell a client's release, so they send such a policy without these parts, and the full text in `exact_policy`.
+Those nodes send a policy without `domain=machine` and `class=`, and the full text in `exact_policy`.
 """
 
 from __future__ import annotations

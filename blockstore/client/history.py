@@ -15,7 +15,6 @@ from typing import Self
 from blockstore.client.equality import compare_values, may_be_equal
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.feature_level import LEVEL_WITH_SNAPSHOT_NOTES
 from blockstore.codec.messages import (
     ChangePage,
     KeyHistory,
@@ -26,7 +25,7 @@ from blockstore.codec.messages import (
     SnapshotList,
     SnapshotRecord,
 )
-from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, ProtocolViolation
+from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, ProtocolViolation, Unavailable
 from blockstore.formatting import format_datetime
 from blockstore.models.bucket import check_snapshot_name, prefix_key
 from blockstore.models.object_history import Change, change_of
@@ -105,9 +104,7 @@ async def alias_snapshot(
         NotFound: The snapshot was deleted.
         PreconditionFailed: Its name now belongs to another snapshot.
         AlreadyExists: `name` belongs to a snapshot with another sequence.
-        InvalidRequest: The cluster is below feature level 6.
     """
-    await session.cluster.require_level(LEVEL_WITH_SNAPSHOT_NOTES, "second names for snapshots", timeout)
     return await session.request(SnapshotAlias(existing.name, existing.sequence, name), timeout)
 
 
@@ -210,6 +207,10 @@ async def fetch_changes(
     The page includes keys that were written again with the same bytes and metadata.
     """
     page = await session.request(ListChanges(since, until, start, end, PAGE_CHANGES), timeout)
+    if not page.exact:  # An owner of release 0.6.0 that still counts a dead member with an older one.
+        raise Unavailable(
+            f"The node that serves {session.name!r} cannot list every change until it is upgraded."
+        )
     if page.next and page.next <= start:
         raise ProtocolViolation(
             "Invalid response from the node that serves the volume: the listing does not advance."

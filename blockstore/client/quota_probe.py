@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from blockstore.client.owner_session import OwnerSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.feature_level import LEVEL_WITH_VOLUME_SETTINGS
 from blockstore.codec.messages import CheckQuota
 from blockstore.ids import MiB
 
@@ -31,5 +30,4 @@ class QuotaProbe:
         if size <= self._checked_size + PROBE_BYTES:
             return
         self._checked_size = size
-        if await self._session.cluster.supports_level(LEVEL_WITH_VOLUME_SETTINGS, self._timeout):
-            await self._session.request(CheckQuota(self._key, size), self._timeout)
+        await self._session.request(CheckQuota(self._key, size), self._timeout)

@@ -16,17 +16,14 @@ from typing import NamedTuple
 import msgspec
 
 from blockstore import config
-from blockstore.chunk.striping import piece_bytes_max
 from blockstore.client.owner_session import OwnerSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.crc_combination import combine_crcs
-from blockstore.codec.feature_level import LEVEL_WITH_SEGMENTS
 from blockstore.codec.messages import ANY, Extent, JoinKeys, KeyWrite, ListKeys, Put, WriteMany, WriteResponse
 from blockstore.codec.segments import staged_prefix
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, StaleEpoch
 from blockstore.ids import KiB, SessionId
 from blockstore.models.bucket import is_missing_object
-from blockstore.placement.policy import Policy
 
 SEGMENT_EXTENTS = 1_000
 """Extents per segment. The owner stores, serves or frees one in about 2 ms."""
@@ -115,27 +112,6 @@ def check_size_limit(size: int) -> None:
         )
 
 
-def needs_upgrade_error() -> InvalidRequest:
-    """Build the error for an object that needs segments in a cluster that does not support them yet."""
-    return InvalidRequest(
-        f"The object is too large: it needs more than {config.VALUE_EXTENTS_MAX:,} storage extents, which is "
-        "the limit while some nodes run an older release. Upgrade all nodes, or split the data into several "
-        "objects."
-    )
-
-
-async def check_known_size(session: OwnerSession, size: int, timeout: TimeLimit) -> None:
-    """Raise `InvalidRequest` if the cluster certainly cannot store a value of `size` bytes."""
-    check_size_limit(size)
-    n_extents_max = config.VALUE_EXTENTS_MAX
-    if size <= n_extents_max * min(piece_bytes_max(1), piece_bytes_max(2)):
-        return
-    if not await session.cluster.supports_level(LEVEL_WITH_SEGMENTS, timeout):
-        policy = Policy.parse((await session.fetch_view(timeout)).policy)
-        if size > n_extents_max * piece_bytes_max(policy.k):
-            raise needs_upgrade_error()
-
-
 class ExtentCollector:
     """The extents of one attempt to write a value. The caller must end it with `discard`.
 
@@ -205,8 +181,6 @@ class ExtentCollector:
     async def _stage(self, n_extents_min: int) -> None:
         """Commit extents as segments while at least `n_extents_min` remain."""
         session, timeout = self._session, self._timeout
-        if not await session.cluster.supports_level(LEVEL_WITH_SEGMENTS, timeout):
-            raise needs_upgrade_error()
         while len(self.extents) >= n_extents_min:
             extents, key = tuple(self.extents[:SEGMENT_EXTENTS]), self._next_key()
             size, crc = await combine_checksums(session, ((extent.length, extent.crc) for extent in extents))

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Protocol
 import msgspec
 
 from blockstore import config
-from blockstore.bounded_cache import BoundedDict
 from blockstore.chunk.client import DataWriter, ValueRange
 from blockstore.chunk.gathered import ValueView
 from blockstore.chunk.writer_driver import UploadScope
@@ -33,7 +32,7 @@ from blockstore.client.reads.batch_read import (
 )
 from blockstore.client.reads.combined_gets import CombiningSession
 from blockstore.client.reads.segment_reader import SegmentReader
-from blockstore.client.segment_writer import ExtentCollector, check_known_size, check_size_limit
+from blockstore.client.segment_writer import ExtentCollector, check_size_limit
 from blockstore.client.stream_sessions import StreamSessions
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.checksum import crc32c
@@ -88,8 +87,6 @@ Memory stays bounded, and a transfer of any size continues while it makes progre
 appends, which keeps the chunk's members busy.
 """
 
-UPLOADS_COUNTED_MAX = 64
-"""Multipart uploads whose extent counts a session remembers."""
 
 REWRITES_MIN = 3
 """The minimum number of times a large value is rewritten after failovers. More follow until its timeout."""
@@ -166,7 +163,6 @@ class VolumeSession(CombiningSession):
         self.streams = StreamSessions(self._new_sibling, cluster.caller.now)
         """Sessions for large values whose senders may stop halfway."""
         self.segments = SegmentReader(self)
-        self.part_extents = BoundedDict[bytes, dict[bytes, int]](UPLOADS_COUNTED_MAX)
         """The extents of each part by upload, while the cluster has no segments (`objects/`)."""
         self.span_advice = CachedAdvice()
         """When the owner was last asked whether to merge the spans of files early, and its answer."""
@@ -286,7 +282,7 @@ class VolumeSession(CombiningSession):
             QuotaProbe,  # Commands that only read never need this import.
         )
 
-        await check_known_size(self, source.known_size, timeout)
+        check_size_limit(source.known_size)
         quota = QuotaProbe(self, key, timeout)
         await quota.check(source.known_size)
         size = crc = 0

@@ -2,7 +2,7 @@
 
 A version is an `Entry` under its present key, which changes when the version becomes current or noncurrent.
 `codec/versions.py` derives the name and the stamp. An object from before versioning is its name's null
-version, so the reads also work on a bucket that was never versioned. They need feature level 6.
+version, so the reads also work on a bucket that was never versioned.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ from blockstore.client.retry import ConflictBudget
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.client.volume_settings import change_setting, fetch_setting
-from blockstore.codec.feature_level import LEVEL_WITH_VERSIONS
 from blockstore.codec.messages import (
     FIND_VERSIONS_MAX,
     NEWEST_ID,
@@ -42,7 +41,6 @@ from blockstore.models.bucket import describe_object, is_missing_object, name_of
 VersionRef = tuple[bytes, int]
 """The visible key of a name, and a version ID, `NULL_ID` or `NEWEST_ID`."""
 
-_FEATURE = "object versions"
 _VERSION_ID = re.compile(r"[0-9a-fA-F]{1,16}")
 
 
@@ -95,10 +93,9 @@ async def change_versioning(
     Any change cancels an unfinished deletion of the bucket.
 
     Raises:
-        InvalidRequest: The result contradicts itself, or a node runs an older release.
+        InvalidRequest: The result contradicts itself.
         ObjectLocked: The result has no lock, but the bucket has a lock and versions.
     """
-    await session.cluster.require_level(LEVEL_WITH_VERSIONS, _FEATURE, timeout)
     for _ in conflict_attempts(session, timeout):
         stored = await fetch_setting(session, VERSIONING_SETTING, timeout)
         current = VersioningSetting() if stored is None else decode_versioning(stored)
@@ -123,7 +120,6 @@ async def fetch_version_page(
     session: OwnerSession, op: ListVersions, timeout: TimeLimit
 ) -> tuple[tuple[Entry, ...], ListVersions | None]:
     """Return a page, which is empty only at the end, and the request for the next one if there may be any."""
-    await session.cluster.require_level(LEVEL_WITH_VERSIONS, _FEATURE, timeout)
     while True:
         page = await session.request(op, timeout)
         if not page.name:
@@ -139,7 +135,6 @@ async def fetch_version_entries(
     session: OwnerSession, refs: Sequence[VersionRef], timeout: TimeLimit, at: int = 0
 ) -> list[Entry | None]:
     """Return the entry of each version or delete marker, or None if it does not exist."""
-    await session.cluster.require_level(LEVEL_WITH_VERSIONS, _FEATURE, timeout)
     entries: list[Entry | None] = []
     while batch := tuple(refs[len(entries) : len(entries) + FIND_VERSIONS_MAX]):
         response = await session.request(FindVersions(batch, at), timeout)

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 
 from blockstore.client.owner_session import OwnerSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.feature_level import LEVEL_WITH_VOLUME_ROLES
 from blockstore.codec.messages import (
     ChangeRole,
     FetchRole,
@@ -19,15 +18,11 @@ from blockstore.codec.messages import (
     WriteMirrored,
     WriteMirroredVersions,
 )
-from blockstore.errors import InvalidRequest
 from blockstore.runtime.interfaces import Buffer
 
 
 async def fetch_role(session: OwnerSession, timeout: TimeLimit) -> RoleState:
     """Return the volume's role. This does not wake a hibernating volume."""
-    if not await session.cluster.supports_level(LEVEL_WITH_VOLUME_ROLES, timeout):
-        await session.fetch_view(timeout)
-        return RoleState()
     return await session.request(FetchRole(), timeout)
 
 
@@ -116,7 +111,7 @@ async def publish(
     name. Raises `AlreadyExists` if the name belongs to a snapshot with another sequence.
 
     `proven_in` is the generation in which the source is proven to continue the state that was published
-    before. It needs level 6. Without it, the mirror no longer regards any snapshot as copied.
+    before. Without it, the mirror no longer regards any snapshot as copied.
     """
     op = ChangeRole("publish", until, generation=proven_in, name=name, created=created)
     return await _change_role(session, op, timeout)
@@ -171,9 +166,5 @@ async def thaw(session: OwnerSession, timeout: TimeLimit) -> RoleState:
 
 
 async def _change_role(session: OwnerSession, op: ChangeRole, timeout: TimeLimit) -> RoleState:
-    if not await session.cluster.supports_level(LEVEL_WITH_VOLUME_ROLES, timeout):
-        raise InvalidRequest(
-            "Some nodes run an older release that does not support mirrors or archives. Upgrade them first."
-        )
     await session.request(op, timeout)
     return await session.request(FetchRole(), timeout)

@@ -1,8 +1,4 @@
-"""Reading and changing a volume's settings, and reading its marks.
-
-A node of an earlier release closes the connection on an unknown message, so these requests are sent only once
-all nodes have feature level 5. Until then, no volume has settings or marks.
-"""
+"""Reading and changing a volume's settings, and reading its marks."""
 
 from __future__ import annotations
 
@@ -11,7 +7,6 @@ from typing import Final
 
 from blockstore.client.owner_session import OwnerSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.feature_level import LEVEL_WITH_VOLUME_SETTINGS
 from blockstore.codec.messages import (
     EXPIRY_SETTING,
     QUOTA_SETTING,
@@ -34,13 +29,9 @@ ANY_VALUE: Final = AnyValue.ANY_VALUE
 SETTINGS_BY_KIND: Final = {"bucket": (EXPIRY_SETTING, QUOTA_SETTING), "tree": (QUOTA_SETTING,)}
 """The settings that each kind of volume stores."""
 
-_FEATURES: Final = {QUOTA_SETTING: "quotas", EXPIRY_SETTING: "expiry rules"}
-
 
 async def fetch_setting(session: OwnerSession, name: str, timeout: TimeLimit) -> bytes | None:
     """Fetch the current value of a setting, or None if it is not set."""
-    if not await session.cluster.supports_level(LEVEL_WITH_VOLUME_SETTINGS, timeout):
-        return None
     return (await session.request(FetchSetting(name), timeout)).value
 
 
@@ -63,12 +54,10 @@ async def change_setting(
 
     Raises:
         PreconditionFailed: The setting does not have the expected value. Nothing was changed.
-        InvalidRequest: The setting is invalid, or a node runs an older release. Nothing was changed.
+        InvalidRequest: The setting is invalid. Nothing was changed.
         PermissionDenied: The credential's role may not change this setting. Nothing was changed.
         Unavailable: The timeout expired. The change may or may not have happened.
     """
-    feature = _FEATURES.get(name, "volume settings")
-    await session.cluster.require_level(LEVEL_WITH_VOLUME_SETTINGS, feature, timeout)
     if isinstance(expected, AnyValue):
         await session.request(ChangeSetting(name, value), timeout)
     else:
@@ -76,10 +65,5 @@ async def change_setting(
 
 
 async def fetch_marks(session: OwnerSession, timeout: TimeLimit) -> Marks:
-    """Fetch the marks of a bucket, which prove since when its versions exist.
-
-    Raises:
-        InvalidRequest: A node runs an older release.
-    """
-    await session.cluster.require_level(LEVEL_WITH_VOLUME_SETTINGS, _FEATURES[EXPIRY_SETTING], timeout)
+    """Fetch the marks of a bucket, which prove since when its versions exist."""
     return await session.request(FetchMarks(), timeout)

@@ -1,4 +1,4 @@
-"""The bucket settings that forbid public access (docs/formats/control.md). They need feature level 7.
+"""The bucket settings that forbid public access (docs/formats/control.md).
 
 Nodes never let such a setting coexist with an enabled policy or ACL that it forbids, so gateways of earlier
 releases need not know it. A value that cannot be decoded forbids everything that its setting can forbid.

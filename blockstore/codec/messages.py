@@ -82,7 +82,7 @@ class Heartbeat(WireStruct, frozen=True, tag=90):
     repairs: tuple[RepairFacts, ...] = ()
     """The pending repairs and moves of each owned volume that has any."""
     survivals: tuple[tuple[tuple[VolumeId, ...], FaultTolerance], ...] | None = None
-    """The fault tolerance of all served volumes, grouped by equal results. None from earlier releases."""
+    """The fault tolerance of all served volumes, grouped by equal results."""
     silent: tuple[NodeId, ...] = ()
     """The nodes from which no heartbeats arrive. `survivals` excludes their fragments."""
     members: int = 0
@@ -104,34 +104,34 @@ class Heartbeat(WireStruct, frozen=True, tag=90):
     Each also adds one to `damaged`.
     """
     unreachable: tuple[NodeId, ...] = ()
-    """Nodes whose heartbeats it receives, but whose data port it cannot reach; () below level 5."""
+    """Nodes whose heartbeats it receives, but whose data port it cannot reach."""
     requested: tuple[VolumeId, ...] = ()
-    """Volumes with a silent owner that clients recently looked up at this node; () below level 5."""
+    """Volumes with a silent owner that clients recently looked up at this node."""
     verifying: tuple[VolumeId, ...] = ()
-    """Served volumes that `survivals` omits until their disks have been listed; () below level 5."""
+    """Served volumes that `survivals` omits until their disks have been listed."""
     sightings: tuple[Sighting, ...] = ()
     wants_all_briefs: bool = False
     """True until the sender has received a complete `ClusterSummary`. Always False without relaying."""
     damaged_volumes: tuple[VolumeId, ...] = ()
-    """Owned volumes whose journal or checkpoint is damaged; () below level 5."""
+    """Owned volumes whose journal or checkpoint is damaged."""
     lost_volumes: tuple[VolumeId, ...] = ()
-    """The damaged volumes whose journal or checkpoint was given up with its disks; () below level 5."""
+    """The damaged volumes whose journal or checkpoint was given up with its disks."""
     near_quota: tuple[tuple[VolumeId, int, int], ...] = ()
     """Owned volumes near their quota, with the used percentage of bytes and of objects (0 if below 90)."""
     waiting_volumes: tuple[tuple[VolumeId, tuple[NodeId, ...]], ...] = ()
     """Owned volumes whose takeover waits for a second copy of the journal, with the nodes that have one."""
     impaired: tuple[tuple[NodeId, str], ...] = ()
-    """Nodes that keep failing the sender's probes, and the causes; () below level 6."""
+    """Nodes that keep failing the sender's probes, and the causes."""
     discoveries: tuple[tuple[DiskId, int], ...] = ()
-    """How often each disk in `damaged` has found new damage since it was opened. Older releases omit it."""
+    """How often each disk in `damaged` has found new damage since it was opened."""
     set_aside: tuple[tuple[DiskId, int, tuple[str, ...]], ...] = ()
-    """Disks that keep unreadable files, with their number and the first names. Older releases omit it."""
+    """Disks that keep unreadable files, with their number and the first names."""
     inconsistent: tuple[tuple[VolumeId, int], ...] = ()
-    """Owned volumes with a number of chunks whose wrong fragment is unknown. Older releases omit it."""
+    """Owned volumes with a number of chunks whose wrong fragment is unknown."""
     connection_limit: tuple[int, bool] | None = None
     """The limit at which clients were recently refused, and whether the memory budget determines it."""
     short: tuple[DiskId, ...] = ()
-    """Disks with so little space that owners must send `ExchangeSpace`. Older releases ignore it."""
+    """Disks with so little space that owners must send `ExchangeSpace`."""
     space: SpaceReport | None = None
     """None if the previous report still applies, and below level 7."""
 
@@ -167,7 +167,7 @@ class EventNotice(WireStruct, frozen=True, tag=93):
 
 
 class ClusterSummary(WireStruct, frozen=True, tag=94):
-    """A voter's answer to a heartbeat in a large cluster: what it knows about all nodes. Requires level 5."""
+    """A voter's answer to a heartbeat in a large cluster: what it knows about all nodes."""
 
     incarnation: int
     is_leader: bool
@@ -185,7 +185,7 @@ class ClusterSummary(WireStruct, frozen=True, tag=94):
 
 
 class LinkProbe(WireStruct, frozen=True, tag=95):
-    """A check of one link in a large cluster, or the reply to it. Requires level 5.
+    """A check of one link in a large cluster, or the reply to it.
 
     A node whose start is not committed yet sends incarnation 0 to the voters, which answer with a summary.
     """

@@ -1,4 +1,4 @@
-"""The keys, stamps and setting of a versioned bucket (docs/formats/bucket.md). Needs feature level 6.
+"""The keys, stamps and setting of a versioned bucket (docs/formats/bucket.md).
 
 The *head* of a name is its visible key or, while a delete marker is current, its marker slot. Every other
 version has a hidden key, and the keys of one name sort from the newest version to the oldest.

@@ -237,12 +237,6 @@ class RaftNode:
         return self._core.voting.earlier_leases_ended_by if self._core is not None else math.inf
 
     @property
-    def applied_voters(self) -> frozenset[NodeId]:
-        """The voters as of the last applied entry, without any change that is still pending."""
-        core = self._core
-        return frozenset(core.membership.at(self.applied_index).voters if core is not None else ())
-
-    @property
     def commit_index(self) -> int:
         return self._core.commit_index if self._core is not None else 0
 

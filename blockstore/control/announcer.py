@@ -100,7 +100,7 @@ class NodeAnnouncer:
                 self.started.set()
 
     async def _maintain_record(self) -> None:
-        """Restore the feature level and generation whenever an older release drops them from the record.
+        """Keep the feature level, generation and machine in this node's record current.
 
         A later incarnation in the record belongs to a daemon that runs from a copy of this directory. In that
         case this daemon must exit.
@@ -111,9 +111,7 @@ class NodeAnnouncer:
             if record is not None and record.incarnation > self.incarnation:
                 raise RunsElsewhere(self._me, host_port(record.host, record.port))
             if not await self._report_level_and_generation():
-                # The machine's name is recorded when the last member is upgraded, so watch all members.
-                is_unnamed = self._machine and record is not None and not record.machine
-                await replica.changed(revision, "node/" if is_unnamed else node_key(self._me))
+                await replica.changed(revision, node_key(self._me))
 
     async def _advance_generation_hourly(self) -> None:
         """Advance the generation hourly, so that a copy of a running node is also recognized as stale."""

@@ -16,7 +16,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from blockstore.codec.feature_level import LEVEL_WITH_FILE_SYSTEMS
 from blockstore.codec.files.control_record import DiskRecord, Transaction
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import Views, disk_key
@@ -66,17 +65,16 @@ def changed_disks(
     own = views.disks_of(node)
     spaces = {disk.disk: capacities[disk.disk] for disk in own if disk.disk in capacities}
     n_sharing = count_sharing(views, {disk: space.file_system for disk, space in spaces.items()})
-    may_record = views.common_level() >= LEVEL_WITH_FILE_SYSTEMS
     joined = {
         space.file_system: (space.free, n_sharing[disk.disk])
         for disk in own
-        if may_record and (space := spaces.get(disk.disk)) and space.file_system not in ("", disk.file_system)
+        if (space := spaces.get(disk.disk)) and space.file_system not in ("", disk.file_system)
     }
     for disk in own:
         capacity, file_system = disk.capacity, disk.file_system
         if (space := spaces.get(disk.disk)) is not None:
             capacity = space.used + space.free // n_sharing[disk.disk]
-            file_system = space.file_system if may_record else ""
+            file_system = space.file_system
         capacity = max(CAPACITY_MIN, capacity)
         is_large = abs(capacity - disk.capacity) > max(CHANGED_BYTES_MIN, CHANGED_SHARE * disk.capacity)
         is_regrouped = file_system in joined or file_system != disk.file_system

@@ -239,11 +239,10 @@ class ControlDispatcher:
 
         def as_seen_here() -> LeaderView:
             view, me = self._build_view(request, probed), self._replica.me
-            if self._replica.raft.is_leader or leader_is_older or not isinstance(view, Status):
+            if self._replica.raft.is_leader or not isinstance(view, Status):
                 return replace_message(view, seen_by=me)
             return mark_as_local_view(view, me)
 
-        leader_is_older = False
         probed = VoterProbe()
         deadline = call.deadline - LEADER_QUERY_MARGIN_SECONDS
 
@@ -253,17 +252,15 @@ class ControlDispatcher:
             probed = await self._observer.probe_silent_voters(until)
 
         async def ask() -> Response | None:
-            nonlocal leader_is_older
             async with trio.open_nursery() as nursery:  # The wait for a leader may use all of the time.
                 if isinstance(request, FetchStatus) and not request.hops and not self._replica.leader:
                     nursery.start_soon(probe)
                 view = await self._leader_query.fetch(request, deadline)
                 if view is not None:
                     nursery.cancel_scope.cancel()
-            if view is not None and view.seen_by:
+            if view is not None:
                 return view, ()
-            leader_is_older = view is not None
-            if request.hops and not leader_is_older and not self._replica.raft.is_leader:
+            if request.hops and not self._replica.raft.is_leader:
                 raise NotLeader(self._replica.leader)
             self._respond_when_known(call, as_seen_here)
             return None
@@ -334,7 +331,7 @@ class ControlDispatcher:
         if not self._replica.raft.is_leader and self._replica.has_state:
             request = FetchStatus(is_brief=True)
             view = await self._leader_query.fetch(request, self._clock.now() + HEALTH_QUERY_SECONDS_MAX)
-            if isinstance(view, Status) and view.seen_by:
+            if isinstance(view, Status):
                 return view
         return self._brief_status()
 

@@ -17,8 +17,8 @@ parts before it is announced, so an up-to-date part is never behind what a peer 
   cluster-wide power failure, the responding peers and this node must form a majority, and the remaining peers
   get a short time to respond.
 
-Nodes of an older release remember nothing. If all peers that remember are offline, a restore goes undetected
-and the node starts normally. This module performs no I/O.
+If all peers that remember are offline, a restore goes undetected and the node starts normally. This module
+performs no I/O.
 """
 
 from __future__ import annotations

@@ -25,7 +25,13 @@ import trio
 from blockstore import config
 from blockstore.backoff import Backoff
 from blockstore.codec.feature_level import LEVEL_MIN, RELEASE_MIN, UPGRADE_PROCEDURE
-from blockstore.codec.messages import NO_SNAPSHOT, ControlSnapshot, FetchControlSnapshot, FetchVitals, PeerHistory
+from blockstore.codec.messages import (
+    NO_SNAPSHOT,
+    ControlSnapshot,
+    FetchControlSnapshot,
+    FetchVitals,
+    PeerHistory,
+)
 from blockstore.codec.wire.general_messages import check_response
 from blockstore.control.dispatcher import check_allowed
 from blockstore.control.generation import (

@@ -12,11 +12,6 @@ from dataclasses import replace
 
 import msgspec
 
-from blockstore.codec.feature_level import (
-    LEVEL_WITH_DAMAGED_VOLUMES,
-    LEVEL_WITH_REQUESTED_VOLUMES,
-    LEVEL_WITH_VERIFYING,
-)
 from blockstore.codec.frame import BusWire
 from blockstore.codec.messages import ClusterSummary, Heartbeat, LeaseGranted, LinkProbe
 from blockstore.config import HEARTBEAT_SECONDS
@@ -338,7 +333,6 @@ class HeartbeatExchange:
         """Send a heartbeat, which also requests a lease from the leader. The leader grants its own."""
         now, facts = self._clock.now(), self._cached_report()
         self.holder.on_requested(now)
-        level = self._replica.views.common_level()
         space_news = facts.space, facts.silent, self._replica.leader, self._replica.raft.term
         beat = Heartbeat(
             self._me,
@@ -363,19 +357,19 @@ class HeartbeatExchange:
             facts.slow,
             facts.restored_disks,
             facts.unreachable,
-            self.requested.local(now) if level >= LEVEL_WITH_REQUESTED_VOLUMES else (),
-            facts.verifying if level >= LEVEL_WITH_VERIFYING else (),
+            self.requested.local(now),
+            facts.verifying,
             sightings=self.relay.sightings(now),
             wants_all_briefs=self._is_relayed and not self.relay.reports.is_complete,
-            damaged_volumes=facts.damaged_volumes if level >= LEVEL_WITH_DAMAGED_VOLUMES else (),
-            lost_volumes=facts.lost_volumes if level >= LEVEL_WITH_DAMAGED_VOLUMES else (),
-            near_quota=facts.near_quota,  # empty below level 5, where no quota can be set
-            waiting_volumes=facts.waiting_volumes,  # older releases ignore it
+            damaged_volumes=facts.damaged_volumes,
+            lost_volumes=facts.lost_volumes,
+            near_quota=facts.near_quota,
+            waiting_volumes=facts.waiting_volumes,
             impaired=facts.impaired,
             discoveries=facts.discoveries,
             set_aside=facts.set_aside,
             inconsistent=facts.inconsistent,
-            connection_limit=facts.connection_limit,  # older releases ignore it
+            connection_limit=facts.connection_limit,
             short=facts.short,
             space=facts.space if self._space_throttle.should_send(space_news, now) else None,
         )

@@ -6,14 +6,12 @@ view in heartbeats would cost eight messages per second.
 
 A node that knows no leader, because of a cut link or an election, asks peers to forward the request once. It
 gives up at the deadline, or immediately if no majority is up, and then reports its own view with a note
-(`mark_as_local_view`). Nodes also report their own view if the leader runs an older release that lacks some
-checks.
+(`mark_as_local_view`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 
 import trio
 from msgspec.structs import replace
@@ -50,10 +48,7 @@ class LeaderQuery:
         self._replica, self._network, self._clock, self._live_nodes = replica, network, clock, live_nodes
 
     async def fetch(self, request: LeaderRequest, deadline: float) -> View | None:
-        """Return the leader's view, or None if this node is the leader or no leader is reachable.
-
-        A view without `seen_by` comes from a leader of an older release, which lacks some health checks.
-        """
+        """Return the leader's view, or None if this node is the leader or no leader is reachable."""
         replica, clock = self._replica, self._clock
         until = min(deadline, clock.now() + QUERY_SECONDS_MAX)
         while clock.now() < until and replica.leader != replica.me:
@@ -77,7 +72,7 @@ class LeaderQuery:
         peers = sorted(self._live_nodes() - {self._replica.me, leader})[:FORWARDERS_MAX]
         if request.hops == FORWARD_ONCE:
             peers = []
-        pending = _PendingQueries(leader)
+        pending = _PendingQueries()
         if leader:
             self._post(leader, replace(request, hops=ONLY_LEADER), until, pending)
         forward_at = clock.now() + FORWARD_AFTER_SECONDS
@@ -96,24 +91,24 @@ class LeaderQuery:
         address = self._replica.address_of(node)
         if address is not None:
             pending.n_left += 1
-            self._network.channel(address).post(request, (), until, partial(pending.on_response, node))
+            self._network.channel(address).post(request, (), until, pending.on_response)
 
 
 class _PendingQueries:
     """The outstanding requests and collected responses for one leader."""
 
-    def __init__(self, leader: NodeId) -> None:
+    def __init__(self) -> None:
         self.n_left = 0
         self.views: list[View] = []
-        self._leader, self._responded = leader, trio.Event()
+        self._responded = trio.Event()
 
-    def on_response(self, node: NodeId, response: RpcResponse | BlockStoreError) -> None:
+    def on_response(self, response: RpcResponse | BlockStoreError) -> None:
         """Count a response, keep its view if it is usable, and wake the waiting task."""
         self.n_left -= 1
         if isinstance(response, RpcResponse):
             response.payload.release()
             view = response.message
-            if isinstance(view, View) and (view.seen_by or node == self._leader):
+            if isinstance(view, View) and view.seen_by:
                 self.views.append(view)
         self._responded.set()
 

@@ -48,9 +48,9 @@ from blockstore.control.heartbeats import HeartbeatExchange
 from blockstore.control.idleness import IdleState
 from blockstore.control.liveness import seconds_to_next_beat
 from blockstore.control.metrics import backup_metrics, health_metrics, member_metrics
+from blockstore.control.outdated_peers import OutdatedPeers
 from blockstore.control.relay.exchange import is_relayed
 from blockstore.control.relay.liveness import RelayedLiveSet
-from blockstore.control.outdated_peers import OutdatedPeers
 from blockstore.control.replica import Replica
 from blockstore.control.state.events import EventLog
 from blockstore.control.state.views import NO_ADDRESS_OVERRIDES, AddressOverride, Views

@@ -17,12 +17,11 @@ from typing import Protocol
 import trio
 
 from blockstore import config
-from blockstore.codec.feature_level import LEVEL_WITH_EVICTION
 from blockstore.codec.files.control_record import POLICY_DEFAULT, Transaction
 from blockstore.codec.messages import SpaceReport
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.assignment import FailoverPlanner, OwnerChange
-from blockstore.control.earlier_leases import EarlierLeases
+from blockstore.control.earlier_leases import find_expiry
 from blockstore.control.health.eviction import EvictionPlanner, ProbeVerdict, eviction_transaction
 from blockstore.control.health.impairments import CAUSES, evicted_nodes
 from blockstore.control.health.summary import format_volume_names
@@ -143,8 +142,6 @@ class Evictor:
         """Commit the changes that are due. After a failure, the next call decides again."""
         replica, views, now = self._replica, self._replica.views, self._clock.now()
         changes = self._planner.plan(views, verdict, now, self._clock.wall())
-        if views.common_level() < LEVEL_WITH_EVICTION:
-            changes = [record for record in changes if not record.cause]
         if not changes:
             return
         before = evicted_nodes(views)
@@ -205,7 +202,6 @@ class Supervisor:
     ) -> None:
         self._reports = facts
         self.granter = LeaseGranter()
-        self._earlier_leases = EarlierLeases()
         self._failover = FailoverPlanner(self.granter)
         self._replica, self._clock, self._live, self._event = replica, clock, live, event
         self._seen_live: frozenset[NodeId] = frozenset()
@@ -213,15 +209,13 @@ class Supervisor:
         self._failures = RetryLog(log, clock)
 
     def observe_members(self) -> None:
-        """Note new members and the releases that could lead. Every node calls this with each heartbeat."""
-        replica = self._replica
-        self._member_ages.observe(replica.last_known_views.nodes(), self._clock.now())
-        self._earlier_leases.observe(replica.views, replica.raft.applied_voters, self._clock.now())
+        """Note new members. Every node calls this with each heartbeat."""
+        self._member_ages.observe(self._replica.last_known_views.nodes(), self._clock.now())
 
     def on_elected(self) -> None:
         """Tell the lease granter that this node has become the leader."""
         self.observe_members()
-        expire_by = self._earlier_leases.expire_by(self._replica.raft.earlier_leases_ended_by)
+        expire_by = find_expiry(self._replica.raft.earlier_leases_ended_by)
         self.granter.on_elected(self._clock.now(), expire_by)
 
     def on_deposed(self) -> None:

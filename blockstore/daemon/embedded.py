@@ -17,7 +17,6 @@ from pathlib import Path
 
 import trio
 
-from blockstore.codec.feature_level import LEVEL_WITH_SYNC_CACHE, LEVEL_WITH_SYNC_MARKERS
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.transactions.decommission import add_disk
@@ -225,18 +224,16 @@ async def _run_node(
             finally:  # Also run after an error, because the application may fail on every run.
                 await background.close()
                 if not read_only:
-                    level = node.control.last_known_views.common_level()
-                    node.disk_set.expect_clean_close(level)
+                    node.disk_set.expect_clean_close()
                     await node.shorten_journals(is_alone=not backend.has_clients)
                     backend.writes_sync_markers = _may_write_sync_markers(node)
-                    if backend.writes_sync_markers and level >= LEVEL_WITH_SYNC_CACHE:
+                    if backend.writes_sync_markers:
                         save_sync_cache(first, sync_cache)
 
 
 def _may_write_sync_markers(node: StorageNode) -> bool:
-    """Return True if the feature level allows markers and no disk has had an I/O error."""
-    level = node.control.last_known_views.common_level()
-    return level >= LEVEL_WITH_SYNC_MARKERS and not any(store.suspect for store in node.disks.values())
+    """Return True if no disk has had an I/O error."""
+    return not any(store.suspect for store in node.disks.values())
 
 
 def _has_blank_disk(first: NodeDirectory, node_file: NodeFile) -> bool:

@@ -279,7 +279,7 @@ async def _run(
                 nursery.cancel_scope.cancel()
             notify_systemd("STOPPING=1", f"STATUS=Node {node_file.node} is handing over its volumes.")
             node.control.save_members()  # `cluster readdress` reads this file.
-            node.disk_set.expect_clean_close(node.control.last_known_views.common_level())
+            node.disk_set.expect_clean_close()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_cancel_at_signal, node_file.node, signals, nursery.cancel_scope)
                 await (node.close_journals() if stop_signal is signal.SIGINT else node.hand_over())

@@ -23,7 +23,6 @@ import trio
 from msgspec.structs import replace
 
 from blockstore.chunk.client import ChunkReader, NodeTable
-from blockstore.codec.feature_level import LEVEL_WITH_DISK_REMOVAL
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK_NAME
 from blockstore.codec.files.superblock import decode_superblock
 from blockstore.codec.messages import (
@@ -306,7 +305,6 @@ class StorageNode:
             self._needed_volumes,
             backend.buffers,
             self.disk_set.missing,
-            lambda: self.control.last_known_views.common_level() >= LEVEL_WITH_DISK_REMOVAL,
         )
         caller = TrioCaller(network, backend.clock)
         self._repairer = FragmentRepairer(self.disks, caller, nodes.address_of_disk, pace)

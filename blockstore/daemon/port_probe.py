@@ -11,8 +11,7 @@ from dataclasses import astuple
 
 import trio
 
-from blockstore.codec.feature_level import LEVEL_WITH_EVICTION
-from blockstore.codec.messages import Diagnosis, Ping, ProbeNode
+from blockstore.codec.messages import Diagnosis, ProbeNode
 from blockstore.control.health.impairments import BLOCKED_PORT, CAUSES, LARGE_PACKETS, ProbeHistory, diagnose
 from blockstore.control.health.links import link
 from blockstore.control.relay.probes import Rotation
@@ -60,8 +59,7 @@ async def probe_data_ports(
             return
         if node in history.failing:
             address = _SeparateAddress(*astuple(address))
-        is_thorough = control.views.common_level() >= LEVEL_WITH_EVICTION
-        if cause := await _probe(network, backend, address, is_thorough=is_thorough):
+        if cause := await _probe(network, backend, address):
             history.record_failure(node, started, clock.now(), cause, is_cut=is_cut)
         else:
             history.forget(node)
@@ -84,17 +82,16 @@ async def probe_data_ports(
                 nursery.start_soon(probe, node, link(control.me, node) in links.cut)
 
 
-async def _probe(network: Network, backend: NodeBackend, address: Address, *, is_thorough: bool) -> str:
-    """Return the cause that keeps the node from serving, or "". Older releases answer only a ping."""
+async def _probe(network: Network, backend: NodeBackend, address: Address) -> str:
+    """Return the cause that keeps the node from serving, or an empty string."""
     if not await backend.can_connect(address, TIMEOUT_SECONDS):
         return BLOCKED_PORT
-    message, payload = (ProbeNode(), (PADDING,)) if is_thorough else (Ping(), ())
     try:
         response = await network.channel(address).call(
-            message, payload, Attempt(backend.clock.now(), seconds=TIMEOUT_SECONDS)
+            ProbeNode(), (PADDING,), Attempt(backend.clock.now(), seconds=TIMEOUT_SECONDS)
         )
     except (Busy, ConnectionLost, DeadlineExceeded):
-        return LARGE_PACKETS if is_thorough else BLOCKED_PORT
+        return LARGE_PACKETS
     except BlockStoreError:  # Another program has the port, or the node rejects this one.
         return BLOCKED_PORT
     response.payload.release()

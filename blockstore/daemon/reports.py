@@ -7,7 +7,7 @@ import resource
 from pathlib import Path
 
 from blockstore.codec.erasure import fastest_kernel
-from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_EVICTION, LEVEL_WITH_SPACE_USAGE
+from blockstore.codec.feature_level import LEVEL
 from blockstore.codec.messages import Vitals
 from blockstore.codec.wire.disk_messages import DiskDependents, FetchDiskDependents, FetchNodeDependents
 from blockstore.control.capacities import count_sharing
@@ -47,7 +47,7 @@ def build_node_report(
     disk_states = classify_disks(views, live, suspect)
     unheard = control.heartbeats.links().unheard
     all_damaged = damaged | dict(item for report in peer_reports for item in report.damaged)
-    level, sizes = views.common_level(), tuple((disk, io.total_bytes) for disk, io in disk_set.ios.items())
+    sizes = tuple((disk, io.total_bytes) for disk, io in disk_set.ios.items())
     without_inodes = tuple(disk for disk, io in disk_set.ios.items() if io.is_out_of_inodes)
     return NodeReport(
         used_bytes=tuple((disk, item.used_bytes) for disk, item in stats_by_disk.items()),
@@ -84,10 +84,8 @@ def build_node_report(
         ),
         connection_limit=backend.connections.find_reached_limit(now),
         unreachable=probes.unreachable,
-        impaired=probes.impaired if level >= LEVEL_WITH_EVICTION else (),
-        space=host.hibernation.report_space(sizes, without_inodes)
-        if level >= LEVEL_WITH_SPACE_USAGE
-        else None,
+        impaired=probes.impaired,
+        space=host.hibernation.report_space(sizes, without_inodes),
     )
 
 

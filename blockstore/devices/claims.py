@@ -14,7 +14,6 @@ from msgspec.structs import replace
 
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.feature_level import LEVEL_WITH_CLAIMS
 from blockstore.codec.messages import ABSENT, ANY, KeyWrite, WriteMany
 from blockstore.devices.fencing import DeviceWriterState, fetch_mark, put_token
 from blockstore.devices.reading import fetch_size
@@ -149,16 +148,10 @@ async def claim_device(
     new_wake: Callable[[], WakeEvent],
     timeout: TimeLimit,
 ) -> DeviceWriterState:
-    """Take over with `token` and claim the device, but only if `agree` accepts its state by not raising.
+    """Take over with `token` and claim the device, but only if `agree` accepts its state by not raising."""
 
-    No claim is recorded while a node runs a release without claims.
-    """
-    is_supported = await session.cluster.supports_level(LEVEL_WITH_CLAIMS, timeout)
-
-    async def new_record(use: DeviceUse) -> ClaimRecord | None:
+    async def new_record(use: DeviceUse) -> ClaimRecord:
         await agree(use)
-        if not is_supported:
-            return None
         held = use.claim
         since = held.since if held and (held.host, held.server) == (claim.host, claim.server) else claim.since
         identity = device_identity(session)

@@ -12,10 +12,10 @@ from contextlib import suppress
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.checksum import crc32c
-from blockstore.codec.feature_level import LEVEL_WITH_OWNER_MERGES
 from blockstore.codec.messages import ABSENT, ANY, KeyWrite, Put, WriteMany
 from blockstore.devices.reading import describe_device, fetch_header, fetch_size
 from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed, TakenOver
+from blockstore.ids import VolumeId
 from blockstore.models import block
 from blockstore.models.block import WriterRecord
 from blockstore.models.block_cache import BlockLocationCache
@@ -169,18 +169,14 @@ async def put_token(
     session: VolumeSession, token: bytes, expected: int, timeout: TimeLimit, others: Sequence[KeyWrite] = ()
 ) -> int:
     """Like `put_mark` for one's own token, but also permit the owner to merge spans and write `others`."""
-    permit = await build_merge_permit(session, token, timeout)
-    batch = WriteMany((*permit, *others, KeyWrite(block.WRITER_KEY, token, 0, 0, expected)))
+    permit = build_merge_permit(token, session.volume)
+    batch = WriteMany((permit, *others, KeyWrite(block.WRITER_KEY, token, 0, 0, expected)))
     return (await session.request(batch, timeout)).sequence
 
 
-async def build_merge_permit(
-    session: VolumeSession, token: bytes, timeout: TimeLimit
-) -> tuple[KeyWrite, ...]:
-    """Return the write, if the cluster supports it, that permits merges. An empty token forbids them."""
-    if not await session.cluster.supports_level(LEVEL_WITH_OWNER_MERGES, timeout):
-        return ()
-    return (KeyWrite(block.MERGE_PERMIT_KEY, block.encode_merge_permit(token, session.volume), 0, 0, ANY),)
+def build_merge_permit(token: bytes, volume: VolumeId) -> KeyWrite:
+    """Return the write that permits merges. An empty token forbids them."""
+    return KeyWrite(block.MERGE_PERMIT_KEY, block.encode_merge_permit(token, volume), 0, 0, ANY)
 
 
 async def make_header(session: VolumeSession, size: int, timeout: TimeLimit) -> bool:

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
-from blockstore.codec.feature_level import LEVEL_WITH_CLAIMS
 from blockstore.codec.messages import KeyWrite, WriteMany
 from blockstore.devices.claims import (
     DeviceClaim,
@@ -183,7 +182,7 @@ async def _fence_for_deletion(
     """Fence the device. Return the fence's ID and the record it replaced, unless it was fenced already."""
     while True:
         use = await fence_claim(session, timeout, force=force)
-        if use.fence is not None or not await session.cluster.supports_level(LEVEL_WITH_CLAIMS, timeout):
+        if use.fence is not None:
             return None
         fence = session.cluster.rng.randbytes(TOKEN_BYTES)
         record = ClaimRecord(CLAIM_VERSION, ClaimState.FENCED, device_identity(session), fence, "", "", 0.0)

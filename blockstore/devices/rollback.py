@@ -15,10 +15,9 @@ from functools import partial
 from blockstore.client.history import fetch_changes, take_safety_snapshot
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.feature_level import LEVEL_WITH_KEY_MUTATIONS
 from blockstore.codec.messages import ChangeKeys, KeyChange, KeyMutation, SnapshotRecord
 from blockstore.devices.writing import CHANGES_PER_BATCH, Condition, DeviceWriter
-from blockstore.errors import BlockStoreError, InvalidRequest
+from blockstore.errors import BlockStoreError
 from blockstore.ids import MiB
 from blockstore.models import block
 from blockstore.models.object_history import Restored
@@ -27,15 +26,6 @@ OnRestored = Callable[[int], None]
 """A progress callback that receives a count of restored 1 MiB spans."""
 
 Keys = list[KeyChange]
-
-
-async def check_nodes(session: VolumeSession, timeout: TimeLimit) -> None:
-    """Raise `InvalidRequest` if a node runs release 0.1.0, which lacks conditional copies by reference."""
-    if not await session.cluster.supports_level(LEVEL_WITH_KEY_MUTATIONS, timeout):
-        raise InvalidRequest(
-            "Rolling back a block device requires all nodes to run a release newer than 0.1.0. Upgrade the "
-            "nodes, or clone the snapshot instead."
-        )
 
 
 async def has_changes(session: VolumeSession, snapshot: SnapshotRecord, timeout: TimeLimit) -> bool:

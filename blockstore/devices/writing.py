@@ -184,8 +184,8 @@ class DeviceWriter:
             self._writer.size = await fetch_size(self._session, 0, self._timeout)
 
     async def _set_merge_permit(self, token: bytes) -> None:
-        if permit := await build_merge_permit(self._session, token, self._timeout):
-            await self.execute(lambda condition: WriteMany(permit, (condition,)))
+        permit = build_merge_permit(token, self._session.volume)
+        await self.execute(lambda condition: WriteMany((permit,), (condition,)))
 
     # --- Write batching
 

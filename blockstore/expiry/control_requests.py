@@ -5,8 +5,8 @@ a pass deletes nothing unless the record holds the digest of the volume's rules.
 `register`, write them to the volume, and call `confirm` (or `forget` if none are left). A crash between
 these steps leaves rules that are reported as unconfirmed.
 
-Every change needs the role `write`. It raises InvalidRequest below feature level 5, NotFound if the bucket
-was deleted, and Unavailable if the timeout expired, in which case it may or may not have happened.
+Every change needs the role `write`. It raises NotFound if the bucket was deleted, and Unavailable if the
+timeout expired, in which case it may or may not have happened.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ from blockstore.client.acting_key import ACTING_KEY
 from blockstore.client.cluster import ClusterSession
 from blockstore.client.owner_session import OwnerSession
 from blockstore.client.timeouts import TimeLimit, seconds
-from blockstore.codec.feature_level import LEVEL_WITH_EXPIRY_RECORDS
 from blockstore.codec.messages import (
     ChangeExpiry,
     ExpiryRun,
@@ -68,7 +67,6 @@ async def record_run(session: OwnerSession, run: ExpiryRun, timeout: TimeLimit, 
     Do nothing if the bucket has no record, or if `revision` is given and the record has changed since.
     """
     cluster = session.cluster
-    await cluster.require_level(LEVEL_WITH_EXPIRY_RECORDS, "expiry rules", timeout)
     message = RecordExpiryRun(await _fetch_volume_id(session, timeout), run, cluster.next_request(), revision)
     check_fields(message)
     await cluster.control(message, cluster.caller.now() + seconds(timeout))
@@ -108,8 +106,6 @@ async def _fetch_volume_id(session: OwnerSession, timeout: TimeLimit) -> VolumeI
 async def _fetch_states(
     cluster: ClusterSession, volume: VolumeId, timeout: TimeLimit
 ) -> tuple[ExpiryState, ...]:
-    if not await cluster.supports_level(LEVEL_WITH_EXPIRY_RECORDS, timeout):
-        return ()
     return (await cluster.control(FetchExpiry(volume), cluster.caller.now() + seconds(timeout))).states
 
 
@@ -117,7 +113,6 @@ async def _change(
     session: OwnerSession, action: str, timeout: TimeLimit, *, digest: bytes = b"", revision: int = 0
 ) -> None:
     cluster = session.cluster
-    await cluster.require_level(LEVEL_WITH_EXPIRY_RECORDS, "expiry rules", timeout)
     volume = await _fetch_volume_id(session, timeout)
     message = ChangeExpiry(volume, action, cluster.next_request(), digest, revision, ACTING_KEY.get())
     check_fields(message)

@@ -20,7 +20,6 @@ from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.client.volume_roles import fetch_role
 from blockstore.client.volume_settings import fetch_marks, fetch_setting
-from blockstore.codec.feature_level import LEVEL_WITH_KEPT_NULL_VERSIONS
 from blockstore.codec.messages import (
     ABSENT,
     EXPIRY_SETTING,
@@ -246,15 +245,10 @@ class _Pass:
 
     async def _expire(self, batch: Sequence[DueGroup], versions: VersionPass) -> None:
         due = [entry for _, group in batch for entry in group]
-        null_versions = await versions.fetch_null_versions(due)
-        keeps = bool(null_versions) and await self._session.cluster.supports_level(
-            LEVEL_WITH_KEPT_NULL_VERSIONS, self._timeout
-        )
-        entries = (
-            due if self._deleter is None else await self._deleter.delete(batch, keeps_null_versions=keeps)
-        )
-        if not keeps:
-            await versions.report_replaced(null_versions, entries)
+        entries = due
+        if self._deleter is not None:
+            keeps = await versions.has_null_versions(due)
+            entries = await self._deleter.delete(batch, keeps_null_versions=keeps)
         self._n_skipped += len(due) - len(entries)
         self._n_objects += len(entries)
         self._n_bytes += sum(entry.size for entry in entries)

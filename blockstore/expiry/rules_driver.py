@@ -14,13 +14,12 @@ from msgspec.structs import replace
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.client.volume_settings import change_setting, fetch_setting
-from blockstore.codec.feature_level import LEVEL_WITH_VERSIONS
 from blockstore.codec.messages import EXPIRY_SETTING, ExpiryState
 from blockstore.errors import NotFound, PreconditionFailed, in_use
 from blockstore.expiry import control_requests
 from blockstore.expiry.keys import stop_passes
 from blockstore.expiry.results import ExpiryStatus
-from blockstore.expiry.rules import Expiry, StoredRule, decode_rules, encode_rules, expires_versions, with_ids
+from blockstore.expiry.rules import Expiry, StoredRule, decode_rules, encode_rules, with_ids
 
 RuleEdit = Callable[[list[StoredRule]], Sequence[StoredRule]]
 
@@ -57,18 +56,11 @@ async def fetch_status(session: VolumeSession, timeout: TimeLimit) -> ExpiryStat
     )
 
 
-async def require_level_for(session: VolumeSession, rules: Iterable[StoredRule], timeout: TimeLimit) -> None:
-    """Raise `InvalidRequest` unless every node can read and apply these rules."""
-    if any(expires_versions(stored.rule) for stored in rules):
-        await session.cluster.require_level(LEVEL_WITH_VERSIONS, "expiry rules for versions", timeout)
-
-
 async def store_rules(
     session: VolumeSession, rules: Iterable[StoredRule], timeout: TimeLimit
 ) -> list[StoredRule]:
     """Replace all rules and confirm the new ones. Return them with their IDs."""
     stored = with_ids(rules)
-    await require_level_for(session, stored, timeout)
     data = encode_rules(stored) if stored else None
     if data is not None:
         await control_requests.register(session, timeout)
@@ -85,7 +77,6 @@ async def edit_rules(session: VolumeSession, edit: RuleEdit, timeout: TimeLimit)
         previous = await fetch_setting(session, EXPIRY_SETTING, timeout)
         was_confirmed = is_confirmed(previous, await control_requests.fetch_expiry_state(session, timeout))
         stored = with_ids(edit(decode_rules(previous)))
-        await require_level_for(session, stored, timeout)
         data = encode_rules(stored) if stored else None
         if data == previous:
             return stored

@@ -94,14 +94,6 @@ class VersionSelector:
             return [DueVersion(marker)]
         return []
 
-    def find_needed_newer(self, entry: Entry) -> int | None:
-        """Return how many newer noncurrent versions make this one due, or None if no rule can delete it.
-
-        Do not call this during a listing.
-        """
-        self._name = object_key(entry.key)
-        return self._find_keep_count(entry)
-
     def _find_keep_count(self, entry: Entry) -> int | None:
         """Return the lowest `keep_versions` of the matching rules under which the version is old enough."""
         numbers = split_version_key(entry.key)

@@ -2,16 +2,12 @@
 
 Each deletion is conditional on the listed entry, on the newer versions that its rule keeps, and on the pass's
 fence. Memory is bounded by one page.
-
-Below feature level 7, the marker of an expired object in a suspended bucket also replaces its name's
-noncurrent null version. This module counts those versions too.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
-from functools import partial
 
 from msgspec.structs import replace
 
@@ -44,8 +40,7 @@ class VersionPass:
     ) -> None:
         self._session, self._verify_rules = session, verify_rules
         self._on_versions, self._timeout = on_versions, timeout
-        self._has_lock = self._is_suspended = False
-        self._new_selector: Callable[[], VersionSelector] | None = None  # None without versioning
+        self._has_lock = self._is_versioned = False
         self._result = Expired()
 
     @property
@@ -58,9 +53,8 @@ class VersionPass:
         setting = await fetch_versioning(self._session, self._timeout)
         if setting is None:
             return self._result
-        self._has_lock, self._is_suspended = setting.is_locked, setting.is_suspended
-        self._new_selector = partial(VersionSelector, tuple(rules), marks, now, has_lock=setting.is_locked)
-        selector = self._new_selector()
+        self._has_lock, self._is_versioned = setting.is_locked, True
+        selector = VersionSelector(tuple(rules), marks, now, has_lock=setting.is_locked)
         try:
             for prefix in selector.prefixes():
                 pages = fetch_version_pages(self._session, ListVersions(prefix), self._timeout)
@@ -73,43 +67,16 @@ class VersionPass:
         self._result = replace(self._result, locked=self._result.locked + selector.n_locked)
         return self._result
 
-    async def fetch_null_versions(self, objects: Sequence[Entry]) -> list[Entry]:
-        """Fetch the noncurrent null versions that the expiry of these objects may replace.
+    async def has_null_versions(self, objects: Sequence[Entry]) -> bool:
+        """Return True if the expiry of these objects may replace noncurrent null versions.
 
-        A real pass also looks while versioning is enabled, because it can be suspended at any time.
+        This also looks while versioning is enabled, because it can be suspended at any time.
         """
-        is_at_risk = self._is_suspended if self._verify_rules is None else not self._has_lock
-        if self._new_selector is None or not is_at_risk:
-            return []
+        if self._has_lock or not self._is_versioned:
+            return False
         refs = [(object_key(entry.key), NULL_ID) for entry in objects]
         entries = await fetch_version_entries(self._session, refs, self._timeout)
-        return [entry for entry in entries if entry is not None and not is_head(entry.key)]
-
-    async def report_replaced(self, null_versions: Sequence[Entry], expired: Sequence[Entry]) -> None:
-        """Count those results of `fetch_null_versions` that the markers of `expired` have replaced."""
-        names = {entry.key for entry in expired}
-        replaced = [entry for entry in null_versions if object_key(entry.key) in names]
-        if self._verify_rules is None:
-            replaced = [entry for entry in replaced if not await self._fetch_is_due(entry)]
-        elif replaced:
-            remaining = {entry.key for entry in await self.fetch_null_versions(replaced)}
-            replaced = [entry for entry in replaced if entry.key not in remaining]
-        if replaced:
-            self._report([DueVersion(entry) for entry in replaced])
-
-    async def _fetch_is_due(self, version: Entry) -> bool:
-        """Return True if a rule for noncurrent versions selects this one, so that `run` has counted it."""
-        assert self._new_selector is not None
-        selector, name = self._new_selector(), object_key(version.key)
-        if not (n_newer := selector.find_needed_newer(version)):
-            return n_newer == 0
-        async with aclosing(fetch_version_pages(self._session, ListVersions(name), self._timeout)) as pages:
-            async for page in pages:
-                if any(due.entry.key == version.key for due in selector.select(page)):
-                    return True
-                if object_key(page[-1].key) != name:
-                    break
-        return False
+        return any(entry is not None and not is_head(entry.key) for entry in entries)
 
     async def _expire(self, versions: Iterable[DueVersion]) -> None:
         for batch in plan_version_batches(versions):

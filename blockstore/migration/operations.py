@@ -14,7 +14,6 @@ from blockstore.client.cluster import ClusterSession
 from blockstore.client.scopes import require_in_scope
 from blockstore.client.session import VolumeSession
 from blockstore.client.volume_roles import fetch_role, resume
-from blockstore.codec.feature_level import LEVEL_WITH_HANDOVERS
 from blockstore.codec.files.control_record import DELETED
 from blockstore.codec.messages import CredentialView, ListCredentials, ListSchedules, ListVolumes, VolumeView
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, PermissionDenied
@@ -120,7 +119,6 @@ async def _check_stores(source: ClusterSession, target: ClusterSession) -> None:
                 "Use an admin credential for a cluster. An embedded store must not be read-only."
             )
             raise error from cause
-        await cluster.require_level(LEVEL_WITH_HANDOVERS, f"being the {side} of a migration", REQUEST_SECONDS)
         await cluster.fetch_identity(cluster.caller.now() + REQUEST_SECONDS)
     if source.cluster_id == target.cluster_id:
         raise InvalidRequest(

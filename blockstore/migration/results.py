@@ -18,8 +18,7 @@ class MigratedVolume:
         kind: `"bucket"`, `"block"` or `"tree"`.
         state: `"copying"` while the source is writable, `"finishing"` while neither side is, and `"moved"`
             once the target is. In a dry run, `"new"` if the volume has no copy yet.
-        policy: The storage policy at the target. In a dry run, the one that a new volume would get, or the
-            requested one if the target is below feature level 7.
+        policy: The storage policy at the target. In a dry run, the one that a new volume would get.
         n_keys: The number of keys that this run wrote or deleted.
         n_bytes: The bytes of values that this run sent.
         was_clone: The source is a clone, and its copy shares no data with the parent's.

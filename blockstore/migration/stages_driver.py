@@ -16,7 +16,6 @@ from blockstore.client.cluster import ClusterSession, require_volume
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
 from blockstore.client.volume_roles import fetch_role
-from blockstore.codec.feature_level import LEVEL_WITH_POLICY_PREVIEWS
 from blockstore.codec.messages import (
     CreateVolume,
     FetchDeleteLogging,
@@ -242,9 +241,7 @@ class VolumeMove:
     async def fetch_preview(self, policy: str) -> MigratedVolume:
         """Return the current state, the source's size, and the policy that the copy has or would get."""
         result = await self.fetch_result()
-        if not result.policy and await self._there.supports_level(
-            LEVEL_WITH_POLICY_PREVIEWS, REQUEST_SECONDS
-        ):
+        if not result.policy:
             policy = (await send_control(self._there, PreviewPolicy(policy))).policy
         with suppress(Unavailable):  # The owner has just answered, but may still be counting.
             usage = await self._source.request(FetchUsage(), REQUEST_SECONDS)

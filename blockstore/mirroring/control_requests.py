@@ -2,8 +2,8 @@
 
 A mirror record only makes the daemons run cycles for a volume. The volume's role is stored in the volume.
 
-Changes of peers and mirrors need the role `admin`. They raise InvalidRequest below feature level 5, and
-Unavailable if the timeout expired, in which case they may or may not have happened.
+Changes of peers and mirrors need the role `admin`. They raise Unavailable if the timeout expired, in which
+case they may or may not have happened.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from typing import TypeVar
 from blockstore.client.cluster import ClusterSession
 from blockstore.client.owner_session import OwnerSession
 from blockstore.client.timeouts import TimeLimit, seconds
-from blockstore.codec.feature_level import LEVEL_WITH_MIRRORS, LEVEL_WITH_SNAPSHOT_NOTES
 from blockstore.codec.messages import (
     ChangeMirror,
     ChangePeer,
@@ -80,7 +79,6 @@ async def check_deletion_delay(cluster: ClusterSession, delay: float | None, tim
         return
     if isinstance(delay, bool) or not isinstance(delay, int | float) or not delay >= 0:
         raise InvalidRequest(f"The delay for deleting snapshots must be 0 seconds or more, not {delay!r}.")
-    await cluster.require_level(LEVEL_WITH_SNAPSHOT_NOTES, "deleting mirrored snapshots", timeout)
 
 
 async def add_mirror(
@@ -135,12 +133,9 @@ async def _fetch_volume_id(session: OwnerSession, timeout: TimeLimit) -> VolumeI
 
 
 async def _fetch_listing(cluster: ClusterSession, volume: VolumeId, timeout: TimeLimit) -> Mirrors:
-    if not await cluster.supports_level(LEVEL_WITH_MIRRORS, timeout):
-        return Mirrors((), ())
     return await _send(cluster, FetchMirrors(volume), timeout)
 
 
 async def _send(cluster: ClusterSession, message: Request[R], timeout: TimeLimit) -> R:
-    await cluster.require_level(LEVEL_WITH_MIRRORS, "mirroring", timeout)
     check_fields(message)
     return await cluster.control(message, cluster.caller.now() + seconds(timeout))

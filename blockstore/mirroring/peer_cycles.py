@@ -21,7 +21,6 @@ from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError
 from blockstore.ids import VolumeId
 from blockstore.mirroring import control_requests, site_requests
-from blockstore.mirroring.copying.versions_driver import fetch_omits_versions
 from blockstore.mirroring.copying.window import Window
 from blockstore.mirroring.sites.pairing_driver import SitePairer, report_failures
 from blockstore.mirroring.status import MirrorMonitor
@@ -166,7 +165,6 @@ class PeerJob:
         if result.diverged or (result.cycle and not result.cycle.is_idle):
             monitor.on_snapshots(await fetch_snapshots(local, OPERATION_SECONDS))
         await self._observe(remote, local, monitor)
-        monitor.on_versions(are_omitted=await fetch_omits_versions(local, remote, OPERATION_SECONDS))
         monitor.on_peer_mirror(await control_requests.fetch_mirror(remote, OPERATION_SECONDS))
 
     async def _observe(self, remote: VolumeSession, local: VolumeSession, monitor: MirrorMonitor) -> None:

@@ -63,7 +63,7 @@ class MirrorStatus:
         snapshot_count: The number of local snapshots. A volume can have 3,000.
         renamed: The reused snapshot names that have older data here, as in `MirrorSync`.
         differing_settings: The settings of a mirror that were made here, and differ from the primary's.
-        omits_versions: Only current objects are mirrored, without locks, because a site runs release 0.3.0.
+        omits_versions: Always False.
     """
 
     name: str
@@ -174,5 +174,4 @@ async def fetch_status(cluster: ClusterSession, record: MirrorView, timeout: Tim
         n_snapshots,
         renamed,
         differing_settings=await fetch_differing(session, timeout) if role == "mirror" else (),
-        omits_versions=report.omits_versions,
     )

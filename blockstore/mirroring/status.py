@@ -64,9 +64,6 @@ class MirrorMonitor:
                 self.report, pending_bytes=theirs.pending_bytes, bytes_per_second=theirs.bytes_per_second
             )
 
-    def on_versions(self, *, are_omitted: bool) -> None:
-        self.report = replace(self.report, omits_versions=are_omitted)
-
     def on_snapshots(self, snapshots: Sequence[SnapshotRecord]) -> None:
         """Note which local snapshots hold diverged writes or have a reused name, and their number."""
         reused_name = next((name for name, _ in find_reused(snapshots)), "")
@@ -119,7 +116,6 @@ def _summarize(report: MirrorReport) -> tuple[object, ...]:
         report.role,
         report.peer_role,
         report.is_one_way,
-        report.omits_versions,
         report.diverged,
         snapshots,
         *flags,

@@ -23,9 +23,8 @@ class SpanAdvice(Enum):
 
     @classmethod
     def from_stats(cls, stats: Mapping[str, object]) -> SpanAdvice:
-        """Return the advice of an owner of any release."""
-        fallback = cls.MERGE if stats.get("merges_early") else cls.USUAL
-        return next((advice for advice in cls if advice.value == stats.get("span_advice")), fallback)
+        """Return the advice in an owner's statistics."""
+        return next((advice for advice in cls if advice.value == stats.get("span_advice")), cls.USUAL)
 
     @property
     def spares_blocks(self) -> bool:

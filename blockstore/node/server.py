@@ -111,13 +111,11 @@ class FragmentServer:
         needed_volumes: Callable[[], Collection[VolumeId]] = lambda: (VolumeId(0),),
         pool: BufferPool | None = None,
         missing: Collection[DiskId] = (),
-        lists_disks: Callable[[], bool] = lambda: False,
     ) -> None:
         """Initialize the server, which reports client latencies to `pace`.
 
         `needed_volumes` returns the volumes that may still need the content of unreadable slots. The default
         is a volume that never confirms. `missing` holds the node's disks that are not in `disks`.
-        `lists_disks` returns True if owners understand which disks a fence response covers.
         """
         self.disks = disks
         self.defer_append: Callable[[IncomingCall, AppendFragment], bool] = lambda _call, _append: False
@@ -125,7 +123,7 @@ class FragmentServer:
         self._throttle = BackgroundThrottle() if pace is None else pace
         self._clock = clock
         self._hot_regions = HotRegions()
-        self._missing, self._lists_disks = missing, lists_disks
+        self._missing = missing
         self._grant_key = grant_key
         self._needed_volumes = needed_volumes
         self._pool = BufferPool() if pool is None else pool
@@ -370,9 +368,8 @@ class FragmentServer:
         states = list[FragmentState]()
         n_pending, n_fenced = len(self.disks), 0
         failed: BlockStoreError | None = None
-        searched = tuple(self.disks) if self._lists_disks() else None
-        # An older owner would conclude that a missing disk has no fragments. A fence also needs a disk.
-        if not searched and self._missing:
+        searched = tuple(self.disks)
+        if not searched and self._missing:  # A fence needs a disk.
             call.fail(self._no_disk(min(self._missing)))
             return
 

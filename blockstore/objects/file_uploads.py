@@ -18,7 +18,6 @@ from blockstore.client.segment_writer import JoinSource
 from blockstore.client.timeouts import seconds
 from blockstore.client.value_source import BytesSource
 from blockstore.codec.checksum import crc32c
-from blockstore.codec.feature_level import LEVEL_WITH_FILE_UPLOADS
 from blockstore.codec.messages import ABSENT, ANY, Entry, FetchVitals, Put
 from blockstore.errors import AlreadyExists, BlockStoreError, Corrupt, PreconditionFailed
 from blockstore.models.bucket import ObjectInfo, decode_meta, describe_object, encode_meta, etag_of, key_of
@@ -45,11 +44,9 @@ class FileUploads(MultipartUploads):
 
     _key_type = FileUploadKeys
 
-    async def try_begin(self, name: str) -> FileUpload | None:
-        """Delete abandoned uploads and start a new one. Return None if a node does not support that."""
+    async def begin_file(self, name: str) -> FileUpload:
+        """Delete abandoned uploads and start a new one."""
         session = self._session
-        if not await session.cluster.supports_level(LEVEL_WITH_FILE_UPLOADS, self._timeout):
-            return None
         keys = FileUploadKeys(new_keys(await self._volume(), session.cluster.rng.getrandbits(64)).token)
         op = Put(keys.upload, encode_upload(name, {}, await self._fetch_timestamp()), 0, 0, (), ABSENT)
         upload = FileUpload(name, keys, (await session.request(op, self._timeout)).sequence)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import builtins
 from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import aclosing, suppress
 from itertools import count
 
 import msgspec
@@ -27,7 +27,6 @@ from blockstore.client.segment_writer import (
 )
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.feature_level import LEVEL_WITH_SEGMENTS, LEVEL_WITH_UPLOADS
 from blockstore.codec.messages import ABSENT, ANY, Delete, Entry, JoinKeys, ListKeys, Put, WriteResponse
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, PreconditionFailed
@@ -47,7 +46,7 @@ from blockstore.models.multipart import (
     uploads_of,
 )
 from blockstore.objects.batch import delete_keys
-from blockstore.objects.part_extents import PartLimit, fetch_extent_counts, fewest_extents, group_parts
+from blockstore.objects.part_extents import fetch_extent_counts, fewest_extents, group_parts
 from blockstore.objects.streaming import PieceSource, put_pieces, written_entry
 
 UPLOADS_MAX = 10_000
@@ -100,14 +99,9 @@ class MultipartUploads:
         self._session, self._wall, self._timeout = session, wall, timeout
 
     async def begin(self, name: str, metadata: dict[str, str]) -> MultipartUpload:
-        """Start an upload of the object `name`. Raise `InvalidRequest` if a node does not support uploads."""
+        """Start an upload of the object `name`."""
         session, begun = self._session, self._wall()
         meta = encode_upload(name, metadata, begun)
-        if not await session.cluster.supports_level(LEVEL_WITH_UPLOADS, OPERATION_SECONDS):
-            raise InvalidRequest(
-                "Multipart uploads are not available because some nodes run a release that does not "
-                "support them. Upgrade all nodes, or upload the object in a single request."
-            )
         keys = new_keys(await self._volume(), session.cluster.rng.getrandbits(64))
         written = await session.request(Put(keys.upload, meta, 0, 0, (), ABSENT), OPERATION_SECONDS)
         return MultipartUpload(keys.id_at(written.sequence), name, dict(metadata), begun)
@@ -159,18 +153,15 @@ class MultipartUploads:
 
         conditions = ((keys.upload, sequence),)
         try:
-            async with self._limit_part(keys, number) as check_extents:
-                check_extents(fewest_extents(known_size))
-                entry = await put_pieces(
-                    self._session,
-                    key,
-                    pieces,
-                    meta,
-                    conditions=conditions,
-                    timeout=OPERATION_SECONDS,
-                    known_size=known_size,
-                    on_extents=check_extents,
-                )
+            entry = await put_pieces(
+                self._session,
+                key,
+                pieces,
+                meta,
+                conditions=conditions,
+                timeout=OPERATION_SECONDS,
+                known_size=known_size,
+            )
         except PreconditionFailed:
             await self.find(upload_id)
             raise  # The upload still exists, so the error came from `pieces`.
@@ -331,24 +322,6 @@ class MultipartUploads:
                     return True
         return False
 
-    async def _has_segments(self) -> bool:
-        """Return True if all nodes support segments."""
-        return await self._session.cluster.supports_level(LEVEL_WITH_SEGMENTS, self._timeout)
-
-    @asynccontextmanager
-    async def _limit_part(self, keys: UploadKeys, number: int) -> AsyncGenerator[Callable[[int], None]]:
-        """Yield a function that raises if a part with so many extents makes the upload too large."""
-        if await self._has_segments():
-            yield lambda _: None
-            return
-        limit = PartLimit(self._session, keys, number)
-        await limit.load()
-        try:
-            yield limit.check
-        except BaseException:
-            limit.forget()
-            raise
-
     async def _join(self, keys: UploadKeys, parts: Sequence[JoinSource], op: JoinKeys) -> WriteResponse:
         """Send `op` with the parts as its content.
 
@@ -361,13 +334,13 @@ class MultipartUploads:
         def next_key() -> bytes:
             return keys.slice(attempt, next(indexes))
 
-        if fewest_extents(op.size) <= config.VALUE_EXTENTS_MAX or not await self._has_segments():
+        if fewest_extents(op.size) <= config.VALUE_EXTENTS_MAX:
             try:
                 sources = await self._join_slices(parts, next_key, op.conditions)
                 op = replace(op, sources=source_versions(sources))
                 return await session.request(op, self._timeout)
             except InvalidRequest:  # If the reason is not the size, the segmented join fails too.
-                if not op.size or not await self._has_segments():
+                if not op.size:
                     raise
         segments = [
             await join_into(session, next_key(), group, op.conditions, self._timeout, segmented=True)

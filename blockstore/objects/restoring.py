@@ -28,7 +28,6 @@ from blockstore.client.history import (
 )
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.feature_level import LEVEL_WITH_KEY_MUTATIONS
 from blockstore.codec.messages import (
     ABSENT,
     ChangeKeys,
@@ -135,7 +134,6 @@ async def restore_missing(
     timeout: TimeLimit,
 ) -> MissingRestoreResult:
     """Execute only the additions of a restore plan. `timeout` applies to each request."""
-    await session.cluster.require_level(LEVEL_WITH_KEY_MUTATIONS, "restores of missing objects", timeout)
     snapshot = choose_snapshot(session.name, await fetch_snapshots(session, timeout), at)
     n_added, differing, blocked = 0, list[str](), list[str]()
     async with aclosing(_pages(session, plan, 0, snapshot, timeout)) as pages:

@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from blockstore import config
-from blockstore.client.segment_writer import ExtentCollector, check_known_size, check_size_limit
+from blockstore.client.segment_writer import ExtentCollector, check_size_limit
 from blockstore.client.session import RewriteBudget, VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.checksum import crc32c
@@ -67,15 +67,13 @@ async def put_pieces(
     conditions: Conditions = (),
     timeout: TimeLimit = None,
     known_size: int = 0,
-    on_extents: Callable[[int], None] = lambda _: None,
 ) -> Entry:
     """Store a stream as the value of `key`, with the metadata `meta(crc)`.
 
     Nothing is committed before the stream ends, and its exceptions propagate. `timeout` applies to each piece
     and to the commit. The returned entry has no extents.
 
-    `known_size`, if given, lets an oversized value fail before it is read. `on_extents` receives the number
-    of extents written so far after each piece, and may raise to abort the put.
+    `known_size`, if given, lets an oversized value fail before it is read.
 
     Raises:
         InvalidRequest: The value is too large.
@@ -84,10 +82,10 @@ async def put_pieces(
     """
     from blockstore.client.quota_probe import QuotaProbe  # Commands that only read never need this import.
 
-    await check_known_size(session, known_size, timeout)
+    check_size_limit(known_size)
     quota = QuotaProbe(session, key, timeout)
     await quota.check(known_size)
-    value = _StreamState(on_extents, quota)
+    value = _StreamState(quota)
     value.piece = await pieces.next()
     if memoryview(value.piece).nbytes <= config.INLINE_BYTES_MAX:
         data, value.piece = bytes(value.piece), b""
@@ -149,11 +147,9 @@ async def _commit_extents(
 class _StreamState(msgspec.Struct):
     """The state of a streaming put. It holds the only references to the data, so that it can free them."""
 
-    on_extents: Callable[[int], None]
     quota: QuotaProbe
     piece: Buffer = b""  # The next piece to write.
     whole: bytes | None = None  # The complete data, retained while it consists of a single piece.
-    n_extents: int = 0
     size: int = 0
     crc: int = 0
 
@@ -190,8 +186,6 @@ async def _write_piece(
     value.crc = crc32c(value.piece, value.crc)
     extents = await session.write_extents(memoryview(value.piece), None, timeout)
     value.piece = b""
-    value.n_extents += len(extents)
-    value.on_extents(value.n_extents)
     await collector.add(extents)
 
 

@@ -59,7 +59,7 @@ class ObjectWriteBuffer:
     def write(self, data: memoryview) -> None:
         """Write at the current position. After an error, the contents are undefined."""
         if self.target is not None and not self.is_local_write(len(data)):
-            self._try_move_to_parts(self.target)
+            self._move_to_parts(self.target)
         if self.parts is not None and not self.parts.accepts_write:
             self._move_to_file(self.parts, self.parts.size)
         self.cursor.write(data)
@@ -86,12 +86,10 @@ class ObjectWriteBuffer:
         if parts is not None:
             parts.discard()
 
-    def _try_move_to_parts(self, target: UploadTarget) -> None:
-        """Start an upload, unless the cluster does not support it."""
+    def _move_to_parts(self, target: UploadTarget) -> None:
+        """Start an upload, and move the contents into it."""
         self.target, file = None, self.file
-        upload = target.run(lambda uploads: uploads.try_begin(target.name))
-        if upload is None:
-            return
+        upload = target.run(lambda uploads: uploads.begin_file(target.name))
         parts = self.parts = PartWriter(target.run, upload)
         position = file.tell()
         file.seek(0)

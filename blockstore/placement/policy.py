@@ -131,11 +131,6 @@ def describe_class(disk_class: str) -> str:
     return f"of class {disk_class}" if disk_class else "without a class"
 
 
-def for_older_clients(canonical: str) -> str:
-    """Return a canonical text as releases below feature level 5 can parse it, without class or machines."""
-    return without_class(without_machine_domain(canonical))
-
-
 def without_class(canonical: str) -> str:
     """Return a canonical text for the same scheme on the disks without a class."""
     return re.sub(r",class=[^,()]+", "", canonical)

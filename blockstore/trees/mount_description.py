@@ -23,8 +23,8 @@ OPEN_INODES_MAX = 3_000
 NODE_LOCK_XATTR_PREFIX = b"system.blockstore.node_lock."
 """Followed by a CSI mount's random ID, which pods do not know, this names an unlisted, empty attribute.
 
-Reading it acquires the node's lock, or fails with EAGAIN. A server of release 0.3.0 gives ENODATA. Setting an
-attribute instead would block the root directory until the store has responded.
+Reading it acquires the node's lock, or fails with EAGAIN. Setting an attribute instead would block the root
+directory until the store has responded.
 """
 
 

@@ -14,7 +14,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from blockstore.client.session import VolumeSession
-from blockstore.codec.feature_level import LEVEL_WITH_MOUNT_HOLDERS
 from blockstore.codec.files.mount_holder import MountHolder, decode_holder, encode_holder
 from blockstore.codec.messages import KeyMutation
 from blockstore.errors import BlockStoreError
@@ -33,8 +32,6 @@ PRUNED_RECORDS_MAX = 250
 async def record_holder(session: VolumeSession, lock: HeldLock) -> None:
     """Record this process as the holder of an acquired lock, and delete the records of expired locks."""
     with suppress(BlockStoreError):
-        if not await session.cluster.supports_level(LEVEL_WITH_MOUNT_HOLDERS, REQUEST_SECONDS):
-            return
         key, holder = _record_key(lock.key), MountHolder(socket.gethostname(), os.getpid())
         change = TreeTransaction(mutations={key: KeyMutation(key, encode_holder(holder))})
         await try_commit(session, change, REQUEST_SECONDS)

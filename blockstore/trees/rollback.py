@@ -14,13 +14,11 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Callable, Sequence
-from contextlib import aclosing
 
-from blockstore.client.equality import iterate_entries
 from blockstore.client.history import fetch_changes, take_safety_snapshot
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.messages import SET, ChangeKeys, KeyChange, KeyMutation, Restore, SnapshotRecord
+from blockstore.codec.messages import SET, KeyChange, Restore, SnapshotRecord
 from blockstore.config import RESTORE_KEYS_MAX
 from blockstore.errors import in_use
 from blockstore.models.object_history import Restored
@@ -44,7 +42,6 @@ async def roll_back(
     safety = await take_safety_snapshot(session, "before-rollback", wall, timeout)
     for _ in range(PASSES_MAX):
         if not await rollback.execute():
-            await rollback.restore_omitted_parts()
             await wait_for_mounts(session)
             return Restored(
                 snapshot.name, rollback.n_added, rollback.n_changed, rollback.n_removed, safety.name
@@ -59,7 +56,6 @@ class _Rollback:
     def __init__(self, session: VolumeSession, at: int, on_restored: OnRestored, timeout: TimeLimit) -> None:
         self._session, self._at, self._timeout = session, at, timeout
         self._on_restored = on_restored
-        self._is_exact = True
         self.n_added = self.n_changed = self.n_removed = 0
         """Counts of directory entries. A changed file with several hard links counts once."""
 
@@ -110,7 +106,6 @@ class _Rollback:
         n_found = 0
         while True:
             page = await fetch_changes(self._session, 0, self._at, start, end, self._timeout)
-            self._is_exact &= page.exact
             selected = [change for change in page.changes if is_selected(change)]
             for first in range(0, len(selected), RESTORE_KEYS_MAX):
                 batch = selected[first : first + RESTORE_KEYS_MAX]
@@ -126,30 +121,6 @@ class _Rollback:
             if not page.next:
                 return n_found
             start = page.next
-
-    async def restore_omitted_parts(self) -> None:
-        """Restore the file data that an inexact diff omitted because its size and CRC-32C are unchanged.
-
-        This lists all data keys twice, so it runs only below feature level 5.
-        """
-        if self._is_exact:
-            return
-        session, timeout = self._session, self._timeout
-        async with (
-            aclosing(iterate_entries(session, b"d", self._at, timeout, with_extents=True)) as snapshot,
-            aclosing(iterate_entries(session, b"d", 0, timeout, with_extents=True)) as head,
-        ):
-            current = await anext(head, None)
-            async for entry in snapshot:
-                while current is not None and current.key < entry.key:
-                    current = await anext(head, None)
-                if current is None or current.key != entry.key or current.sequence == entry.sequence:
-                    continue
-                if current.extents != entry.extents:
-                    await session.request(
-                        ChangeKeys((KeyMutation(entry.key, source=entry.key, at=self._at),)), timeout
-                    )
-                    self._on_restored(1)
 
     def _count(self, changes: Sequence[KeyChange]) -> None:
         """Add the changes to the counts of added, removed and changed entries."""

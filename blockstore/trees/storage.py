@@ -15,7 +15,6 @@ from blockstore.client.reads.batch_read import FetchedVersion
 from blockstore.client.session import RewriteBudget, VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.checksum import crc32c
-from blockstore.codec.feature_level import LEVEL_WITH_CACHE_LEASES
 from blockstore.codec.messages import (
     AwaitCaches,
     ChangeKeys,
@@ -46,9 +45,7 @@ async def commit(session: VolumeSession, change: TreeTransaction, timeout: TimeL
 
     Raises `PreconditionFailed` or `NotFound` if one of its conditions does not hold.
     """
-    kind = ChangeKeys
-    if change.retires_names and await session.cluster.supports_level(LEVEL_WITH_CACHE_LEASES, timeout):
-        kind = RetireNames
+    kind = RetireNames if change.retires_names else ChangeKeys
     refusals = RewriteBudget(session, timeout)
     free_bytes = BATCH_BYTES_MAX - BATCH_RESERVE_BYTES
     payload: list[bytes] = []
@@ -103,10 +100,6 @@ async def wait_for_mounts(session: VolumeSession, sequence: int = 0) -> None:
     caller = session.cluster.caller
     until = caller.now() + CACHE_LEASE_SECONDS
     with suppress(BlockStoreError):
-        if not (
-            sequence or await session.cluster.supports_level(LEVEL_WITH_CACHE_LEASES, CACHE_LEASE_SECONDS)
-        ):
-            return
         while (seconds := until - caller.now()) > 0:
             state = await session.request(AwaitCaches(sequence), seconds)
             if state.is_confirmed:

@@ -4,17 +4,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from msgspec.structs import replace as replace_fields
-
 from blockstore.api.store_methods.base import StoreBase
 from blockstore.arguments.boundary import check_methods
 from blockstore.client.timeouts import TimeLimit, seconds
-from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_DISK_CLASSES, LEVEL_WITH_MACHINES
 from blockstore.codec.messages import (
     ChangeDiskClass,
     ChangeMachine,
@@ -43,7 +39,6 @@ from blockstore.config import ATTEMPT_SECONDS, OPERATION_SECONDS
 from blockstore.errors import (
     InvalidRequest,
     PlanOutdated,
-    ProtocolViolation,
     Unavailable,
 )
 from blockstore.ids import DiskId, NodeId
@@ -76,9 +71,6 @@ class AdministrationMethods(StoreBase):
             if seconds_left < 2 * ATTEMPT_SECONDS:
                 break
             status, n_before = await self._control(FetchStatus(), seconds_left), n_starting
-        if status.level is None:  # Nodes below feature level 5 report it only in their view.
-            await self._cluster.supports_level(LEVEL, timeout)
-            return replace_fields(status, level=self._cluster.level)
         return status
 
     async def durability(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> Durability:
@@ -188,7 +180,7 @@ class AdministrationMethods(StoreBase):
         """Estimate which snapshots and clones would free the most space if they were deleted.
 
         The nodes scan the indexes of the volumes that have changed. If that takes longer than `timeout`, the
-        report is incomplete and the scans continue. It is also incomplete, and empty, below feature level 8.
+        report is incomplete and the scans continue.
         """
         from blockstore.admin.retention import fetch_retention
 
@@ -289,7 +281,7 @@ class AdministrationMethods(StoreBase):
         """Return warnings about a directory that is to become a disk, without changing anything.
 
         The node warns if the directory is on its root file system, or shares a file system with another disk
-        of its machine. A node of release 0.2 or older returns no warnings.
+        of its machine.
 
         Args:
             node: The ID of the node.
@@ -336,10 +328,9 @@ class AdministrationMethods(StoreBase):
 
         Raises:
             NotFound: The disk does not exist.
-            InvalidRequest: The name is invalid, a volume would be left with too few disks, or a node runs an
-                older release. Nothing was changed.
+            InvalidRequest: The name is invalid, or a volume would be left with too few disks. Nothing was
+                changed.
         """
-        await self._cluster.require_level(LEVEL_WITH_DISK_CLASSES, "disk classes", timeout)
         await self._control(ChangeDiskClass(DiskId(disk), name, self._cluster.next_request()), timeout)
 
     async def remove_disk(
@@ -435,9 +426,8 @@ class AdministrationMethods(StoreBase):
         fragments of a chunk on separate machines.
 
         Raises:
-            InvalidRequest: The name is invalid, or a node runs an older release.
+            InvalidRequest: The name is invalid.
         """
-        await self._cluster.require_level(LEVEL_WITH_MACHINES, "machine names", timeout)
         await self._control(ChangeMachine(NodeId(node), name, self._cluster.next_request()), timeout)
 
     async def remove_node(
@@ -494,12 +484,8 @@ class AdministrationMethods(StoreBase):
         plan = node_plans.plan_node(await self.status(timeout=timeout), action, node, successor)
         if action == "drain":
             return plan
-        with suppress(ProtocolViolation):  # Nodes of older releases do not support schedules.
-            schedules = (await self._control(ListSchedules(), timeout)).backups
-            plan = replace(
-                plan, backups=tuple(schedule.place for schedule in schedules if schedule.node == node)
-            )
-        return plan
+        schedules = (await self._control(ListSchedules(), timeout)).backups
+        return replace(plan, backups=tuple(schedule.place for schedule in schedules if schedule.node == node))
 
     async def apply_plan(
         self, digest: str, *, accept_loss: bool = False, timeout: TimeLimit = OPERATION_SECONDS

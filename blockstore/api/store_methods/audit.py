@@ -6,7 +6,6 @@ from blockstore.api.store_methods.base import StoreBase
 from blockstore.arguments.boundary import check_methods
 from blockstore.client.cluster import require_volume
 from blockstore.client.timeouts import TimeLimit, seconds
-from blockstore.codec.feature_level import LEVEL_WITH_AUDIT
 from blockstore.codec.messages import (
     AuditEvent,
     AuditTrail,
@@ -47,9 +46,8 @@ class AuditMethods(StoreBase):
             timeout: The time limit in seconds for each page of events.
 
         Raises:
-            InvalidRequest: `kind` is unknown, or a node runs a release without the audit trail.
+            InvalidRequest: `kind` is unknown.
         """
-        await self._cluster.require_level(LEVEL_WITH_AUDIT, "the audit trail", timeout)
         events: list[AuditEvent] = []
         while True:
             page = await self._control(FetchAuditTrail(after, credential, volume, kind), timeout)
@@ -68,9 +66,8 @@ class AuditMethods(StoreBase):
 
         Raises:
             NotFound: The volume does not exist.
-            InvalidRequest: The volume is a block device, or a node runs an older release.
+            InvalidRequest: The volume is a block device.
         """
-        await self._cluster.require_level(LEVEL_WITH_AUDIT, "logging deletions", timeout)
         cluster = self._cluster
         deadline = cluster.caller.now() + seconds(timeout)
         changed = await self._control(SetDeleteLogging(name, enabled, cluster.next_request()), timeout)
@@ -97,6 +94,4 @@ class AuditMethods(StoreBase):
         cluster = self._cluster
         deadline = cluster.caller.now() + seconds(timeout)
         view = await cluster.retry(lambda: cluster.fetch_volume(name, "volume", deadline), deadline)
-        if not await cluster.supports_level(LEVEL_WITH_AUDIT, timeout):
-            return False
         return view.volume in (await self._control(FetchDeleteLogging(), timeout)).volumes

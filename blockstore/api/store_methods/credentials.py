@@ -10,12 +10,6 @@ from blockstore.arguments.boundary import check_methods
 from blockstore.client import access_keys
 from blockstore.client.access_keys import AccessKey
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.feature_level import (
-    LEVEL_WITH_MACHINES,
-    LEVEL_WITH_MIRRORS,
-    LEVEL_WITH_REPLACEMENT,
-    LEVEL_WITH_SCOPES,
-)
 from blockstore.codec.messages import (
     CreateCredential,
     CreateScopedCredential,
@@ -87,17 +81,7 @@ class CredentialMethods(StoreBase):
         check_join_nodes(nodes)
         if nodes != 1 and role != "join":
             raise InvalidRequest("Only a credential with the role 'join' admits a number of nodes.")
-        if nodes != 1:
-            await self._cluster.require_level(
-                LEVEL_WITH_MACHINES, "join credentials for several nodes", timeout
-            )
         scope = None if volumes is None else parse_scope(volumes, role)
-        if scope is not None:
-            await self._cluster.require_level(
-                LEVEL_WITH_SCOPES, "certificates that are limited to volumes", timeout
-            )
-        if role == "mirror":
-            await self._cluster.require_level(LEVEL_WITH_MIRRORS, "the role mirror", timeout)
         replaces = await self._fetch_replaced_nodes(role, replace, timeout) if replace else ()
         node_fingerprint = ""
         further: list[str] = []
@@ -117,10 +101,7 @@ class CredentialMethods(StoreBase):
         if scope is not None:
             message = CreateScopedCredential(name, role, fingerprint, message.request, scope=scope)
         try:
-            if role in ("edit", "join"):  # An older node would report an unknown role.
-                await access_keys.call_upgraded_node(self._cluster, message, timeout)
-            else:
-                await self._control(message, timeout)
+            await self._control(message, timeout)
         except BaseException:
             os.unlink(file_path)
             raise
@@ -135,11 +116,6 @@ class CredentialMethods(StoreBase):
         if role != "join":
             raise InvalidRequest("Only a credential with the role 'join' names nodes to replace.")
         view = await self._control(FetchView(), timeout)
-        if view.level < LEVEL_WITH_REPLACEMENT:
-            raise InvalidRequest(
-                "A node runs an older release that does not support join credentials that replace nodes. "
-                "Upgrade all remaining nodes, and join with an admin credential."
-            )
         return tuple(node.node for node in select_nodes(view.nodes, targets))
 
     async def create_access_key(
@@ -192,11 +168,9 @@ class CredentialMethods(StoreBase):
     async def fetched_access_keys(self, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> list[str]:
         """List the access keys that still accept a secret which the certificate `name` has fetched.
 
-        Revoking a certificate does not invalidate those secrets, so rotate these keys afterwards. Fetches
-        are recorded once all nodes run release 0.6.0.
+        Revoking a certificate does not invalidate those secrets, so rotate these keys afterwards. Releases
+        before 0.6.0 recorded no fetches.
         """
-        if not await self._cluster.supports_level(LEVEL_WITH_SCOPES, timeout):
-            return []
         return list((await self._control(ListFetchedKeys(name), timeout)).names)
 
     async def revoke_credential(self, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:

@@ -12,7 +12,6 @@ from blockstore.arguments.boundary import check_methods
 from blockstore.client.location import PathLike, parse_seeds
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
-from blockstore.codec.feature_level import LEVEL_WITH_MIRRORS
 from blockstore.codec.messages import SetSiteRule, SiteRule
 from blockstore.config import MIRROR_INTERVAL_SECONDS, OPERATION_SECONDS
 from blockstore.errors import InvalidRequest
@@ -58,7 +57,7 @@ class MirrorMethods(StoreBase):
             rate: The limit for copying from the peer, in bytes per second or in a form such as `"50MB/s"`.
 
         Raises:
-            InvalidRequest: The address belongs to this store, or a node of either side is too old.
+            InvalidRequest: The address belongs to this store, or the peer's release is too old.
             PermissionDenied: The peer rejected the credential, or the caller is not an administrator.
         """
         from blockstore.codec.credential import read_bundle
@@ -66,7 +65,6 @@ class MirrorMethods(StoreBase):
         from blockstore.mirroring.volumes import operations
 
         cluster, bytes_per_second = self._cluster, _to_bytes_per_second(rate)
-        await cluster.require_level(LEVEL_WITH_MIRRORS, "mirroring", timeout)
         await control_requests.fetch_peers(cluster, timeout)  # Report a local failure as such.
         parse_seeds(address)
         credential = b""

@@ -13,7 +13,6 @@ from blockstore.client.access_keys import AccessKey, key_of_view
 from blockstore.client.cluster import may_retry
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.access_key import ACCESS_KEY_PREFIX, SALT_BYTES, check_secret
-from blockstore.codec.feature_level import LEVEL_WITH_AUDIT
 from blockstore.codec.messages import ConfirmNodeKey, CredentialView, RegisterNodeKey, RotateCredential, View
 from blockstore.config import ATTEMPT_SECONDS, OPERATION_SECONDS
 from blockstore.errors import (
@@ -55,8 +54,7 @@ class RotationMethods(CredentialMethods):
         Raises:
             NotFound: No valid credential has this name.
             AlreadyExists: The file exists. Nothing was changed.
-            InvalidRequest: The file cannot be written, an argument is invalid, or a node runs an older
-                release. Nothing was changed.
+            InvalidRequest: The file cannot be written, or an argument is invalid. Nothing was changed.
             Unavailable: The credential may or may not have been rotated. Keep both files.
         """
         from blockstore.client.credentials import issue_credential  # Slow to import and rarely needed.
@@ -95,7 +93,7 @@ class RotationMethods(CredentialMethods):
 
         Raises:
             NotFound: No valid access key has this name.
-            InvalidRequest: An argument is invalid, or a node runs an older release.
+            InvalidRequest: An argument is invalid.
             Unavailable: The key may or may not have been rotated. `access_key` returns its current secret.
         """
         if secret is not None:
@@ -113,7 +111,6 @@ class RotationMethods(CredentialMethods):
 
     async def _fetch_rotatable(self, name: str, timeout: TimeLimit) -> CredentialView:
         """Return the valid certificate or access key with this name."""
-        await self._cluster.require_level(LEVEL_WITH_AUDIT, "rotating credentials", timeout)
         self._cluster.prefer_leader()
         current = next((view for view in await self.credentials(timeout=timeout) if view.name == name), None)
         if current is None or current.revoked:
@@ -133,8 +130,7 @@ class RotationMethods(CredentialMethods):
             directory: The node's directory.
 
         Raises:
-            InvalidRequest: The cluster does not use TLS, the directory belongs to another cluster, or a node
-                runs an older release.
+            InvalidRequest: The cluster does not use TLS, or the directory belongs to another cluster.
             PreconditionFailed: The node has not restarted since its last rotation, or it has a next key that
                 this directory lacks. No key was registered. A restart of the node resolves both.
             Unavailable: A node did not confirm the new keys. The node keeps its old ones.
@@ -151,7 +147,6 @@ class RotationMethods(CredentialMethods):
         node_file = await offload(node_dir.read)
         if node_file.security != "tls" or issuer_path is None:
             raise InvalidRequest("Only the nodes of a cluster with TLS have keys.")
-        await self._cluster.require_level(LEVEL_WITH_AUDIT, "rotating node keys", timeout)
         if node_file.cluster != self._cluster.cluster_id:
             raise InvalidRequest(f"The node in {node_dir.path} belongs to another cluster.")
         with key_rotation.lock_rotation(node_dir):

@@ -14,7 +14,7 @@ from blockstore.arguments.boundary import check_methods
 from blockstore.client.history import fetch_group_snapshot
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.feature_level import LEVEL_WITH_BACKUP_LOCKS, LEVEL_WITH_BACKUP_OUTCOMES
+from blockstore.codec.feature_level import LEVEL_WITH_BACKUP_OUTCOMES
 from blockstore.codec.messages import (
     BackupScheduleView,
     ListSchedules,
@@ -278,8 +278,7 @@ class SnapshotMethods(StoreBase):
         self, repository: str, problem: str, *, timeout: TimeLimit = OPERATION_SECONDS
     ) -> None:
         """Record for `status` why the repository's locks were not extended. An empty text clears that."""
-        if await self._cluster.supports_level(LEVEL_WITH_BACKUP_LOCKS, timeout):
-            await self._control(NoteBackupLocks(repository, problem, self._cluster.next_request()), timeout)
+        await self._control(NoteBackupLocks(repository, problem, self._cluster.next_request()), timeout)
 
     async def _note_backup_run(
         self,

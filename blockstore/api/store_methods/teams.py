@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from blockstore.api.store_methods.credentials import CredentialMethods
 from blockstore.arguments.boundary import check_methods
 from blockstore.client.timeouts import TimeLimit, seconds
-from blockstore.codec.feature_level import LEVEL_WITH_SCOPES
 from blockstore.codec.messages import FetchStatus, FetchView, LimitView, SetLimit, SetScope, View
 from blockstore.codec.scope import check_pattern, parse_scope
 from blockstore.config import OPERATION_SECONDS
@@ -37,9 +36,6 @@ class TeamMethods(CredentialMethods):
         listed = [each for each in await self.credentials(timeout=timeout) if each.name == name]
         if not listed or listed[0].revoked:
             raise NotFound(f"valid credential {name!r}", "credential", name)
-        await self._cluster.require_level(
-            LEVEL_WITH_SCOPES, "certificates that are limited to volumes", timeout
-        )
         scope = parse_scope(volumes, listed[0].role)
         view = await self._control(SetScope(name, scope, self._cluster.next_request()), timeout)
         await self._wait_for_nodes(view, timeout)
@@ -63,11 +59,10 @@ class TeamMethods(CredentialMethods):
             volumes: The limit on the number of buckets, block devices and file trees, or None.
 
         Raises:
-            InvalidRequest: An argument is invalid, the store is embedded, or a node runs an older release.
+            InvalidRequest: An argument is invalid, or the store is embedded.
             NotFound: There is no limit to remove.
         """
         check_pattern(pattern)
-        await self._cluster.require_level(LEVEL_WITH_SCOPES, "limits for groups of volumes", timeout)
         await self._control(SetLimit(pattern, bytes, volumes, self._cluster.next_request()), timeout)
         await self._wait_for_nodes(await self._control(FetchView(), timeout), timeout)
 

@@ -13,7 +13,6 @@ from blockstore.arguments.sizes import Size, to_size_bytes
 from blockstore.client.cluster import require_volume
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.feature_level import LEVEL_WITH_DISK_CLASSES
 from blockstore.codec.messages import (
     ArchiveView,
     ChangePolicy,
@@ -87,7 +86,6 @@ class VolumeMethods(StoreBase):
             AlreadyExists: The name is in use, and either `exist_ok` is false or the settings differ.
         """
         check_bucket_name(name)
-        await self._check_class_support(policy, timeout)
         message = self._creation(name, KIND, policy, durability, exist_ok)
         return self._bucket_of(require_volume(await self._control(message, timeout)))
 
@@ -169,7 +167,6 @@ class VolumeMethods(StoreBase):
         """
         block.check_device_name(name)
         size = block.check_size(to_size_bytes(size))
-        await self._check_class_support(policy, timeout)
         message = self._creation(name, block.KIND, policy, durability, exist_ok=True)
         view = require_volume(await self._control(message, timeout))
         session = self._session(name, block.KIND, view.volume)
@@ -267,7 +264,6 @@ class VolumeMethods(StoreBase):
             AlreadyExists: The name is in use, and either `exist_ok` is false or the settings differ.
         """
         check_volume_name("file tree", name)
-        await self._check_class_support(policy, timeout)
         message = self._creation(name, tree.KIND, policy, durability, exist_ok=True)
         file_tree = self._tree_of(require_volume(await self._control(message, timeout)))
         if not await tree_namespace.make_root(
@@ -347,14 +343,8 @@ class VolumeMethods(StoreBase):
         from blockstore.placement.target import parse_target
 
         target = 0 if durability is None else parse_target(durability)
-        await self._check_class_support(policy, timeout)
         message = ChangePolicy(name, policy or "", self._cluster.next_request(), target, prefer_zones=True)
         return require_volume(await self._control(message, timeout))
-
-    async def _check_class_support(self, policy: str | None, timeout: TimeLimit) -> None:
-        """Refuse a disk class below its feature level. An older node would report a syntax error."""
-        if isinstance(policy, str) and "class=" in "".join(policy.split()).lower():
-            await self._cluster.require_level(LEVEL_WITH_DISK_CLASSES, "disk classes", timeout)
 
     def _creation(
         self, name: str, kind: str, policy: str | None, durability: str | None, exist_ok: bool

@@ -9,7 +9,6 @@ from blockstore.arguments.boundary import check_methods
 from blockstore.arguments.sizes import Size, to_size_bytes
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.feature_level import LEVEL_WITH_VOLUME_SETTINGS
 from blockstore.codec.messages import QUOTA_SETTING, FetchUsage
 from blockstore.config import OPERATION_SECONDS
 from blockstore.public import public
@@ -55,7 +54,7 @@ class QuotaVolume(VolumeBase[SnapshotT]):
             objects: The limit for the number of objects, or None for no limit. Only buckets can have one.
 
         Raises:
-            InvalidRequest: A limit is invalid, or a node runs an older release. Nothing was changed.
+            InvalidRequest: A limit is invalid. Nothing was changed.
             PermissionDenied: The credential does not have the role `admin`. Nothing was changed.
             Unavailable: The timeout expired. The quota may or may not have changed.
         """
@@ -73,14 +72,12 @@ class QuotaVolume(VolumeBase[SnapshotT]):
         on a clone, or on a volume of an earlier release, waits for a scan of the index.
 
         Raises:
-            InvalidRequest: A node runs an older release.
             Unavailable: The timeout expired. A scan continues in the background.
         """
         return await fetch_volume_usage(self._session, timeout)
 
 
 async def fetch_volume_usage(session: VolumeSession, timeout: TimeLimit) -> VolumeUsage:
-    await session.cluster.require_level(LEVEL_WITH_VOLUME_SETTINGS, "usage counters", timeout)
     usage = await session.request(FetchUsage(), timeout)
     return VolumeUsage(
         usage.n_bytes, usage.n_objects, usage.quota_bytes, usage.quota_objects, usage.n_versions

@@ -39,7 +39,6 @@ from blockstore.client.scopes import require_whole_store
 from blockstore.client.session import VolumeSession
 from blockstore.client.versions import fetch_versioning
 from blockstore.client.volume_roles import fetch_role, freeze
-from blockstore.codec.feature_level import LEVEL_WITH_ARCHIVES
 from blockstore.codec.files.backup_file import (
     ArchivedSnapshot,
     ArchiveManifest,
@@ -98,7 +97,6 @@ def _versioned_error(name: str, *, is_listed: bool) -> InvalidRequest:
 
 async def _check_unused(session: VolumeSession) -> None:
     await require_whole_store(session.cluster, "Archiving", OPERATION_SECONDS)
-    await session.cluster.require_level(LEVEL_WITH_ARCHIVES, "archives", OPERATION_SECONDS)
     if (role := await fetch_role(session, OPERATION_SECONDS)).role in (MIRROR, DEMOTED):
         if role.is_migration:
             raise InvalidRequest(

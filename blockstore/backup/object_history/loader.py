@@ -22,7 +22,6 @@ from blockstore.client.session import ValueSource, VolumeSession
 from blockstore.client.versions import fetch_versioning
 from blockstore.client.volume_settings import change_setting
 from blockstore.codec.checksum import crc32c
-from blockstore.codec.feature_level import LEVEL_WITH_VERSIONS
 from blockstore.codec.files.backup_file import CompanionMeta, decode_companion_meta, encode
 from blockstore.codec.messages import ANY, VERSIONING_SETTING, Entry, KeyMutation, KeyWrite, RoleState
 from blockstore.codec.versions import Stamp, VersioningSetting, encode_stamp, encode_versioning, marker_slot
@@ -74,8 +73,6 @@ class HistoryLoader:
         if (role.role, role.lineage) == (MIRROR, self._lineage):
             return role
         check_not_loading(session.name, role)
-        if not await session.cluster.supports_level(LEVEL_WITH_VERSIONS, REQUEST_SECONDS):
-            raise HistoryRefused("Some nodes run a release without object versions.")
         try:
             return await volume_roles.follow(
                 session, RoleState(lineage=self._lineage, generation=1), REQUEST_SECONDS

@@ -71,7 +71,7 @@ class StateReplay:
         """Return the keys of the last state whose backup is damaged. The volume lacks them."""
         volume = self._volume
         if version.kind == block.KIND:  # A merge would change keys after they were compared.
-            volume.change(volume.run(lambda session: build_merge_permit(session, b"", OPERATION_SECONDS)), ())
+            volume.change((build_merge_permit(b"", volume.view.volume),), ())
         for saved in fetch_pending(volume, version):
             try:
                 state = self._repository.read_version(saved.version)

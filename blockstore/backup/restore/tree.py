@@ -51,11 +51,7 @@ def list_tree_items(
 
 
 def reserve_inode_numbers(repository: Repository, version: VersionRecord, volume: BackupVolume) -> None:
-    """Ensure that the volume never hands out a number that the version uses. Call it before the first write.
-
-    Raises:
-        InvalidRequest: That needs feature level 5. No file was changed.
-    """
+    """Ensure that the volume never hands out a number that the version uses. Call it before any write."""
     highest = max((highest_range(item.key, item.meta) for item in repository.items(version)), default=0)
 
     async def reserve(session: VolumeSession) -> None:

@@ -1,4 +1,4 @@
-"""Messages for the audit trail and for key rotation. Clients send them only at feature level 5.
+"""Messages for the audit trail and for key rotation.
 
 `messages.py` states the rules for all messages and re-exports these.
 """

@@ -1,4 +1,4 @@
-"""Messages for the S3 settings of buckets. Clients send them only at feature level 5.
+"""Messages for the S3 settings of buckets.
 
 `messages.py` states the rules for all messages and re-exports these.
 """
@@ -11,7 +11,7 @@ from blockstore.ids import RequestId, VolumeId
 OWNERSHIP_SETTING, ACCESS_BLOCK_SETTING = "ownership", "public-access-block"
 SETTING_NAMES = ("acl", "cors", OWNERSHIP_SETTING, "policy", ACCESS_BLOCK_SETTING, "tags")
 RESTRICTING_SETTINGS = (OWNERSHIP_SETTING, ACCESS_BLOCK_SETTING)
-"""The settings that can forbid public access (`codec/access_blocks.py`). They need feature level 7."""
+"""The settings that can forbid public access (`codec/access_blocks.py`)."""
 ACCESS_SETTINGS = ("acl", "policy")
 """The settings that can make a bucket public."""
 EDITABLE_SETTINGS = ("tags",)

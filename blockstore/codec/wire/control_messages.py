@@ -90,9 +90,9 @@ class View(WireStruct, frozen=True, tag=61):
     authorities: tuple[str, ...] = ()  # Additional trusted CA certificates, as PEM.
     level: int = 0  # The feature level that all nodes support.
     created: float = 0.0  # Unix time of cluster creation. 0 from nodes of early releases.
-    own_level: int = 0  # The responding node's feature level. 0 from nodes below level 4.
-    role: str = ""  # The requesting client's role. Empty from nodes below level 4.
-    is_archived: bool = False  # The requested volume is in an archive. False below level 5.
+    own_level: int = 0  # The responding node's feature level.
+    role: str = ""  # The requesting client's role.
+    is_archived: bool = False  # The requested volume is in an archive.
     scope: tuple[tuple[str, str], ...] = ()  # The requesting client's scope, if it has one.
 
 
@@ -101,6 +101,7 @@ class FetchView(Request[View], frozen=True, tag=60):
 
     volume: str = ""  # The name of a volume to include, if any.
     at_least: int = 0
+    level: int = 0  # The client's feature level, which nodes do not check yet. 0 from clients before level 9.
 
 
 class CreateVolume(Request[View], frozen=True, tag=62):
@@ -199,14 +200,14 @@ class JoinNode(Request[JoinResponse], frozen=True, tag=68):
     zone: tuple[str, ...]
     disk_bytes: tuple[int, ...]  # The capacity of each of the node's disks.
     request: RequestId
-    level: int = 0  # The node's feature level. Older releases omit it.
+    level: int = 0  # The node's feature level.
     probe_token: bytes = b""
     """The token that the joining node returns on both ports for a reachability check.
 
     Empty to skip the check.
     """
-    machine: str = ""  # The name of the node's machine. Older releases omit it.
-    disk_class: str = ""  # The class of the node's disks. Nodes below level 5 would ignore it.
+    machine: str = ""  # The name of the node's machine.
+    disk_class: str = ""  # The class of the node's disks.
 
 
 class ReplaceNodes(JoinNode, frozen=True, tag=194):
@@ -522,7 +523,7 @@ class Status(WireStruct, frozen=True, tag=73):
         rebalancing: The progress of rebalancing. None without a leader, or below feature level 5.
         classes: The space of each disk class. Empty if no disk has a class.
         mirrors: The volumes that are mirrored with a peer, with their lag and last error.
-        space: What the space of each disk is used for. Empty below feature level 7.
+        space: What the space of each disk is used for.
         limits: The limits on groups of volumes, with their usage.
         backup_outcomes: The outcome of the last backup run to each repository. Below feature level 9, only
             scheduled runs are recorded.
@@ -610,7 +611,7 @@ class CreateCredential(Request[Ok], frozen=True, tag=76):
     request: RequestId
     node_fingerprint: str = ""  # For the role join, the fingerprint of the accompanying node certificate.
     further_fingerprints: tuple[str, ...] = ()  # Those of further node certificates for the same machine.
-    replaces: tuple[NodeId, ...] = ()  # For the role join, the nodes that it may replace. Requires level 6.
+    replaces: tuple[NodeId, ...] = ()  # For the role join, the nodes that it may replace.
 
 
 class RevokeCredential(Request[Ok], frozen=True, tag=77):
@@ -717,7 +718,7 @@ class FetchAccessKey(Request[AccessKeyView], frozen=True, tag=151):
     """
 
     name: str
-    knows_prefixes: bool = False  # Older releases omit it.
+    knows_prefixes: bool = False
 
 
 class CertificateAccess(WireStruct, frozen=True, tag=154):
@@ -862,7 +863,7 @@ class ChangeMachine(Request[Ok], frozen=True, tag=199):
 
 
 class ChangeDiskClass(Request[Ok], frozen=True, tag=242):
-    """A request to set the class of a disk. Requires feature level 5."""
+    """A request to set the class of a disk."""
 
     disk: DiskId
     disk_class: str
@@ -981,7 +982,7 @@ class NoteBackupRun(Request[Ok], frozen=True, tag=310):
 
 
 class NoteBackupLocks(Request[Ok], frozen=True, tag=280):
-    """A request to record why a repository's locks were not extended, or that they were. Needs level 7."""
+    """A request to record why a repository's locks were not extended, or that they were."""
 
     repository: str
     problem: str

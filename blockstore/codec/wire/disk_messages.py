@@ -167,7 +167,7 @@ class RetentionReport(WireStruct, frozen=True, tag=293):
 
 
 class FetchRetention(Request[RetentionReport], frozen=True, tag=292):
-    """A request to measure the snapshots and clones of the receiving node's volumes. Requires level 8."""
+    """A request to measure the snapshots and clones of the receiving node's volumes."""
 
 
 class LimitUsage(WireStruct, frozen=True):

@@ -1,4 +1,4 @@
-"""Messages for the confirmation and scheduling of expiry rules. Clients send them only at feature level 5.
+"""Messages for the confirmation and scheduling of expiry rules.
 
 `messages.py` states the rules for all messages and re-exports these.
 """
@@ -20,7 +20,7 @@ class ExpiryRun(WireStruct, frozen=True):
     n_uploads: int = 0
     error: str = ""  # Empty unless the outcome is "failed".
     outcome: str = "done"  # One of `EXPIRY_OUTCOMES`.
-    n_versions: int = 0  # `n_versions` and `n_markers` are 0 below level 6.
+    n_versions: int = 0
     n_markers: int = 0
 
 

@@ -176,7 +176,7 @@ class RepairFragment(Request[Ok], frozen=True, tag=110):
     sources: tuple[DiskId, ...]  # Indexed by shard. 0 if the shard is unavailable.
     is_urgent: bool = False  # One more failure may lose data, so the repair takes priority over clients.
     discard_existing: bool = False  # Discard the existing fragment, even if its checksums are valid.
-    is_atomic: bool = False  # After a crash, an incomplete copy is empty. Requires level 6.
+    is_atomic: bool = False  # After a crash, an incomplete copy is empty.
 
 
 class FragmentComparison(WireStruct, frozen=True, tag=118):

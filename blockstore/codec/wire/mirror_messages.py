@@ -1,4 +1,4 @@
-"""Messages for the peers and mirrors of a cluster. Clients send them only at feature level 5.
+"""Messages for the peers and mirrors of a cluster.
 
 `messages.py` states the rules for all messages and re-exports these.
 """
@@ -85,7 +85,7 @@ class ChangeMirror(Request[Ok], frozen=True, tag=239):
     request: RequestId
     remote: str = ""
     interval_seconds: float = 0.0
-    delete_snapshots_after: float | None = None  # None changes nothing, and infinity turns it off. Level 6.
+    delete_snapshots_after: float | None = None  # None changes nothing, and infinity turns it off.
 
 
 class RecordMirrorReport(Request[Ok], frozen=True, tag=240):

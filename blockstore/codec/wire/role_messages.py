@@ -1,4 +1,4 @@
-"""The role of a volume in mirroring and archiving (docs/design/mirroring.md). Needs feature level 5.
+"""The role of a volume in mirroring and archiving (docs/design/mirroring.md).
 
 The requests that read and change it are in `volume_messages.py`.
 """
@@ -25,7 +25,7 @@ MIRRORED_SEQUENCE_MAX: Final = (1 << 42) - FORCE_GAP
 """Inode numbers are sequences times 2^20, and must stay below 2^62."""
 
 MIGRATION_LINEAGE_MIN: Final = (1 << 62) + 1
-"""Lineages from this one on belong to migrations, and lower ones to mirrors. Level 6."""
+"""Lineages from this one on belong to migrations, and lower ones to mirrors."""
 
 
 class RoleState(WireStruct, frozen=True, tag=204):
@@ -42,8 +42,8 @@ class RoleState(WireStruct, frozen=True, tag=204):
     is_forcing: bool = False  # A forced promotion has begun and is not complete.
     n_keys: int = 0  # The number of keys at `published`.
     n_bytes: int = -1  # The usage at `published`, or -1 if it had not been counted.
-    partner: str = ""  # The ID of the only volume that may follow this one, or "" if unknown. Level 6.
-    is_handed_over: bool = False  # The partner may have taken over from this demoted volume. Level 6.
+    partner: str = ""  # The ID of the only volume that may follow this one, or "" if unknown.
+    is_handed_over: bool = False  # The partner may have taken over from this demoted volume.
 
     @property
     def is_read_only(self) -> bool:

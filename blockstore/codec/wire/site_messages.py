@@ -1,4 +1,4 @@
-"""Messages for mirroring a whole site and the settings of its volumes. They need feature level 6.
+"""Messages for mirroring a whole site and the settings of its volumes.
 
 `messages.py` states the rules for all messages and re-exports these.
 """

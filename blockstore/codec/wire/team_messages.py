@@ -1,4 +1,4 @@
-"""Messages for scopes, limits and fetched secrets. Clients send them only at feature level 8.
+"""Messages for scopes, limits and fetched secrets.
 
 `messages.py` states the rules for all messages and re-exports these.
 """

@@ -272,8 +272,8 @@ class ListKeys(VolumeRequest[KeyPage], frozen=True, tag=38):
     with_extents: bool = False  # Include extents, except for values with more than 1,000 or segments.
     end: bytes = b""
     without_view: bool = False  # No later page will pass `at`, so the owner need not retain this state.
-    with_versions: bool = False  # Without a prefix, begin at `VERSION_KEYS`. Needs level 6.
-    companion: bytes = b""  # Another key to read atomically with the page. Owners before level 7 ignore it.
+    with_versions: bool = False  # Without a prefix, begin at `VERSION_KEYS`.
+    companion: bytes = b""  # Another key to read atomically with the page.
 
 
 class SnapshotDelete(VolumeRequest[Ok], frozen=True, tag=41):
@@ -288,7 +288,7 @@ NO_HOLD, LOCAL_HOLD, SEEN_HOLD, CONFIRMED_HOLD = 0, 1, 2, 3
 
 
 class SnapshotNote(WireStruct, frozen=True):
-    """What a mirror has recorded about one of its snapshots (docs/design/copier.md). Level 6."""
+    """What a mirror has recorded about one of its snapshots (docs/design/copier.md)."""
 
     is_copied: bool = False  # The source had the snapshot, and continuity has been proven ever since.
     hold: int = NO_HOLD
@@ -309,7 +309,7 @@ class SnapshotRecord(WireStruct, frozen=True, tag=43):
 
 
 class SnapshotAlias(VolumeRequest[SnapshotRecord], frozen=True, tag=207):
-    """An idempotent request to give the snapshot with this name and sequence a second name. Level 6."""
+    """An idempotent request to give the snapshot with this name and sequence a second name."""
 
     name: str
     sequence: int
@@ -327,7 +327,7 @@ REVISIONS_MAX = 100
 
 
 class ReviseSnapshots(VolumeRequest[Ok], frozen=True, tag=208):
-    """A request to atomically revise the snapshots of a mirror. Needs level 6.
+    """A request to atomically revise the snapshots of a mirror.
 
     It fails with PreconditionFailed unless the generation, the published state and every `old` are current.
     With `is_handover`, the volume must have been handed over instead, and only notes can change.
@@ -417,7 +417,7 @@ class ListChanges(VolumeRequest[ChangePage], frozen=True, tag=49):
     start: bytes = b""
     end: bytes = b""
     limit: int = 1_000
-    by_sequence: bool = False  # Also list keys whose versions differ only in their sequence. Needs level 5.
+    by_sequence: bool = False  # Also list keys whose versions differ only in their sequence.
     with_versions: bool = False  # as in `ListKeys`
 
 
@@ -537,7 +537,7 @@ class ChangeKeys(VolumeRequest[WriteResponse], frozen=True, tag=82):
 
 
 class RetireNames(ChangeKeys, frozen=True, tag=277):
-    """A change of a tree after which mounts must not resolve an old name. Needs level 7.
+    """A change of a tree after which mounts must not resolve an old name.
 
     The response is an `UnconfirmedWrite` if the client must wait for other caches.
     """
@@ -651,7 +651,7 @@ class CachesState(WireStruct, frozen=True, tag=276):
 
 
 class AwaitCaches(VolumeRequest[CachesState], frozen=True, tag=275):
-    """A long poll until all other caches reflect `sequence`, or the last change for 0. Needs level 7."""
+    """A long poll until all other caches reflect `sequence`, or the last change for 0."""
 
     sequence: int
 
@@ -665,13 +665,13 @@ class SettingValue(WireStruct, frozen=True, tag=221):
 
 
 class FetchSetting(VolumeRequest[SettingValue], frozen=True, tag=220):
-    """A request for one of the volume's settings. Needs level 5."""
+    """A request for one of the volume's settings."""
 
     name: str
 
 
 class ChangeSetting(VolumeRequest[Ok], frozen=True, tag=222):
-    """A request to replace a setting, or to remove it if `value` is None. Needs level 5.
+    """A request to replace a setting, or to remove it if `value` is None.
 
     If `is_conditional`, it fails with PreconditionFailed unless the current value is `expected`.
     """
@@ -697,7 +697,7 @@ class Marks(WireStruct, frozen=True, tag=224):
 
 
 class FetchMarks(VolumeRequest[Marks], frozen=True, tag=223):
-    """A request for the volume's marks. Needs level 5."""
+    """A request for the volume's marks."""
 
 
 class UsageResponse(WireStruct, frozen=True, tag=229):
@@ -714,24 +714,24 @@ class UsageResponse(WireStruct, frozen=True, tag=229):
 
 
 class FetchUsage(VolumeRequest[UsageResponse], frozen=True, tag=228):
-    """A request for the usage. Fails with Busy while it is being counted. Needs level 5."""
+    """A request for the usage. Fails with Busy while it is being counted."""
 
-    only_with_quota: bool = False  # Without a quota, report zeros instead of counting. Needs level 8.
+    only_with_quota: bool = False  # Without a quota, report zeros instead of counting.
 
 
 class CheckQuota(VolumeRequest[Ok], frozen=True, tag=230):
-    """A request that fails as a put of `size` bytes to `key` would because of the quota. Needs level 5."""
+    """A request that fails as a put of `size` bytes to `key` would because of the quota."""
 
     key: bytes
     size: int
 
 
 class FetchRole(VolumeRequest[RoleState], frozen=True, tag=203):
-    """A request for the volume's role. Needs level 5."""
+    """A request for the volume's role."""
 
 
 class ChangeRole(VolumeRequest[Ok], frozen=True, tag=205):
-    """A request for one of the steps in `volume/journal/roles.py`. Needs level 5."""
+    """A request for one of the steps in `volume/journal/roles.py`."""
 
     step: str
     number: int = 0  # The transfer's target. For `follow`, the peer's `promoted_at`.
@@ -745,14 +745,14 @@ class ChangeRole(VolumeRequest[Ok], frozen=True, tag=205):
 
 
 class WriteMirrored(ChangeKeys, frozen=True, tag=206):
-    """A write of the transfer to `until`, with the source's sequence for each mutation. Needs level 5."""
+    """A write of the transfer to `until`, with the source's sequence for each mutation."""
 
     until: int = 0
     sequences: tuple[int, ...] = ()
 
 
 class WriteMirroredVersions(WriteMirrored, frozen=True, tag=106):
-    """A mirrored write to a versioned bucket, with a stamp for each mutation. Needs level 6."""
+    """A mirrored write to a versioned bucket, with a stamp for each mutation."""
 
     stamps: tuple[bytes, ...] = ()
 
@@ -775,7 +775,7 @@ class VersionStep(WireStruct, frozen=True):
 
 
 class ChangeVersions(VolumeRequest[WriteResponse], frozen=True, tag=102):
-    """A request to atomically apply up to 1,000 independent steps. Needs level 6."""
+    """A request to atomically apply up to 1,000 independent steps."""
 
     steps: tuple[VersionStep, ...]
     bypasses: bool = False  # Ignore GOVERNANCE retention.
@@ -791,7 +791,7 @@ class VersionPage(WireStruct, frozen=True, tag=104):
 
 
 class ListVersions(VolumeRequest[VersionPage], frozen=True, tag=103):
-    """A request for a page that begins with the versions of `name` up to `id`. Needs level 6."""
+    """A request for a page that begins with the versions of `name` up to `id`."""
 
     prefix: bytes = b""
     name: bytes = b""
@@ -803,7 +803,7 @@ class ListVersions(VolumeRequest[VersionPage], frozen=True, tag=103):
 
 
 class FindVersions(VolumeRequest[LookupManyResponse], frozen=True, tag=105):
-    """A request for the keys and metadata of versions, by name and ID. Needs level 6.
+    """A request for the keys and metadata of versions, by name and ID.
 
     The response covers only the first ones if it would be too long.
     """

@@ -19,8 +19,9 @@ from blockstore.control.handlers.submit import audit_event, submit_change
 from blockstore.control.health.assessment import check_removal
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.health.summary import format_volume_names
+from blockstore.control.state.audit_trail import with_events
 from blockstore.control.state.class_guard import check_classes_remain
-from blockstore.control.state.membership_audit import describe_location, with_membership_events
+from blockstore.control.state.membership_audit import describe_location
 from blockstore.control.state.views import Views
 from blockstore.control.transactions import commands, credentials, decommission, disk_classes, replacement
 from blockstore.control.transactions.commands import NodeEndpoints
@@ -90,7 +91,7 @@ async def join_node(
         location = describe_location(message.host, message.port, message.machine)
         event = audit_event(context, call, "node-joined", subject=str(views.next_id("node")), detail=location)
         joining = replacement.with_removals(views, joining, removals)
-        joining = with_membership_events(views, joining, *removals.values(), event)
+        joining = with_events(views, joining, [*removals.values(), event])
         if credential is None:
             return joining
         return credentials.consume_join_credential(views, credential, joining, fingerprint)
@@ -162,7 +163,7 @@ async def change_node(context: CallContext, call: IncomingCall, message: ChangeN
 
     def build() -> Transaction | None:
         change = build_change()
-        return change and with_membership_events(views, change, _change_event(context, call, message))
+        return change and with_events(views, change, [_change_event(context, call, message)])
 
     if await submit_change(context, call, message.request, build):
         context.observer.event(

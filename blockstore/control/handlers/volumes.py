@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from blockstore.codec.feature_level import LEVEL_WITH_VERSIONS
 from blockstore.codec.files.control_record import Transaction
 from blockstore.codec.messages import (
     GUARD_LOCKED,
@@ -69,8 +68,7 @@ async def delete_volume(context: CallContext, call: IncomingCall, message: Delet
     code = "volume-deleted"
     if message.overrides == GUARD_LOCKED:
         check_role(call.peer, "deleting a locked bucket", _OPERATORS)
-        if context.replica.views.common_level() >= LEVEL_WITH_VERSIONS:
-            code = "lock-overridden"
+        code = "lock-overridden"
     elif message.overrides not in (NO_GUARD, GUARD_VERSIONED):
         raise InvalidRequest(f"Invalid request from the client: the guard {message.overrides} is unknown.")
     target = context.replica.views.volume_by_name(message.name)

@@ -11,7 +11,6 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from blockstore.codec.feature_level import LEVEL_WITH_REBALANCING_STATUS
 from blockstore.codec.messages import Rebalancing, RepairFacts
 from blockstore.control.health.observation import ClusterObservation, report_of, suspect_disks
 from blockstore.control.health.slow_disks import slow_disks
@@ -27,7 +26,7 @@ RESIDUAL_SPREAD_MAX = 0.1
 
 
 def assess_rebalancing(views: Views, observed: ClusterObservation) -> Rebalancing | None:
-    """Return the progress of rebalancing, or None if the nodes do not report enough to tell."""
+    """Return the progress of rebalancing, or None if there is no leader or no disk."""
     reports = [report_of(observed, node) for node in observed.live]
     slow = slow_disks(views, observed.live, (disk for report in reports for disk in report.slow))
     loads = build_disk_loads(
@@ -36,7 +35,7 @@ def assess_rebalancing(views: Views, observed: ClusterObservation) -> Rebalancin
         {disk for report in reports for disk in report.full},
         suspect_disks(observed).union(slow),
     ).values()
-    if not loads or not observed.leader or views.common_level() < LEVEL_WITH_REBALANCING_STATUS:
+    if not loads or not observed.leader:
         return None
     work = [facts for report in reports for facts in report.repairs]
     by_class = [

@@ -8,8 +8,7 @@ but no owner can be assigned.
 
 An owner's report may be out of date. Its margin is reduced by one for each node that failed since, and a
 report based on a different set of disks or machines is ignored. Volumes without a report are `unknown`: they
-get no margin, and operations that could endanger them are refused. For owners of an older release, which
-never report, the margin is estimated from the policy's placement groups.
+get no margin, and operations that could endanger them are refused.
 """
 
 from __future__ import annotations
@@ -35,7 +34,6 @@ from blockstore.placement.fault_tolerance import (
     fault_tolerance_of,
     worst_tolerance,
 )
-from blockstore.placement.policy import Policy
 from blockstore.placement.topology import Topology
 
 
@@ -50,7 +48,7 @@ class NodeReport:
     damaged: tuple[tuple[DiskId, int], ...] = ()  # disk, number of damaged fragments
     full: tuple[DiskId, ...] = ()
     repairs: tuple[RepairFacts, ...] = ()  # for the volumes that it owns
-    # Failure tolerance of its volumes; None from an older release.
+    # Failure tolerance of its volumes; None without a report.
     tolerances: tuple[tuple[tuple[VolumeId, ...], FaultTolerance], ...] | None = None
     silent: tuple[NodeId, ...] = ()  # nodes that `tolerances` counts as down
     members: int = 0  # the `members_digest` on which `tolerances` is based
@@ -77,10 +75,8 @@ class NodeReport:
 
     @property
     def serving(self) -> frozenset[VolumeId]:
-        """The volumes that the node has finished taking over or, for an older release, that it owns."""
-        if self.tolerances is None:
-            return frozenset(self.owned)
-        return frozenset(self.verifying).union(*(volumes for volumes, _ in self.tolerances))
+        """The volumes that the node has finished taking over."""
+        return frozenset(self.verifying).union(*(volumes for volumes, _ in self.tolerances or ()))
 
 
 def classify_disks(views: Views, live: Collection[NodeId], suspect: Collection[DiskId]) -> DiskLocations:
@@ -199,11 +195,7 @@ class DataSafety:
     def _add_report(self, node: NodeId, facts: NodeReport) -> None:
         """Derive the fault tolerance of a node's volumes from its report and later failures."""
         owned = {volume.volume: volume for volume in self._views.volumes_of(node)}
-        if facts.tolerances is None:
-            spares = {volume: spare for volume, n_chunks, spare in facts.under_protected if n_chunks}
-            for volume in owned.keys() & facts.owned:
-                self._tolerances[volume] = self._estimate(owned[volume], spares.get(volume))
-        elif facts.members == self._digest:
+        if facts.tolerances is not None and facts.members == self._digest:
             counted_out, tolerances = set(facts.silent), facts.tolerances
             if facts.unheard and self._may_count(facts.unheard):
                 counted_out -= set(facts.unheard)
@@ -228,22 +220,6 @@ class DataSafety:
     def _views_nodes(self) -> set[NodeId]:
         """Return the IDs of all nodes in the cluster, live or not."""
         return {node.node for node in self._views.nodes()}
-
-    def _estimate(self, volume: VolumeRecord, spare: int | None) -> FaultTolerance:
-        """Estimate a volume's tolerance by assuming that it has a chunk in every group of its policy."""
-        policy = self._views.policy(volume.policy)
-        chunks = [(part.disks, len(part.disks) - 1) for part in volume.journal]
-        if policy is not None:
-            chunks += ((group, Policy.parse(volume.policy).m) for group in policy.groups)
-        tolerance = fault_tolerance_of(chunks, self.locations)
-        if spare is None:
-            return tolerance
-        if tolerance.machines is not None:
-            tolerance = replace(tolerance, machines=min(spare, tolerance.machines, 0))
-        disks, nodes, zones = (
-            min(spare, margin) for margin in (tolerance.disks, tolerance.nodes, tolerance.zones)
-        )
-        return replace(tolerance, disks=disks, nodes=nodes, zones=zones, is_whole=False)
 
     # --- durability
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
-from blockstore.codec.feature_level import LEVEL_WITH_SPACE_USAGE
 from blockstore.codec.files.control_record import DiskRecord
 from blockstore.codec.messages import DiskUsage, OwnedSpace
 from blockstore.control.health.observation import ClusterObservation, report_of
@@ -23,9 +22,7 @@ from blockstore.placement.reserves import unusable_bytes, usable_bytes
 
 
 def assess_space(views: Views, observed: ClusterObservation) -> tuple[DiskUsage, ...]:
-    """Return the usage of each disk, or nothing while some node's release does not reclaim under pressure."""
-    if views.common_level() < LEVEL_WITH_SPACE_USAGE:
-        return ()
+    """Return the usage of each disk."""
     reports = {node: space for node in observed.live if (space := report_of(observed, node).space)}
     n_owned = Counter(volume.owner for volume in views.volumes())
     is_complete = all(node in reports and reports[node].n_volumes >= n for node, n in n_owned.items())

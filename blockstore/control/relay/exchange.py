@@ -14,7 +14,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 
 from blockstore import config
-from blockstore.codec.feature_level import LEVEL_WITH_RELAY
 from blockstore.codec.messages import ClusterSummary, DiskProblems, LinkProbe, Sighting
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.relay.liveness import RelayedLiveSet
@@ -34,8 +33,8 @@ SUMMARY_SECONDS = config.HEARTBEAT_SECONDS / 3
 
 
 def is_relayed(views: Views) -> bool:
-    """Return True if the cluster is large enough to relay heartbeats, and all members can."""
-    return len(views.nodes()) > ALL_TO_ALL_NODES_MAX and views.common_level() >= LEVEL_WITH_RELAY
+    """Return True if the cluster is large enough to relay heartbeats."""
+    return len(views.nodes()) > ALL_TO_ALL_NODES_MAX
 
 
 def _node_ids(views: Views) -> tuple[NodeId, ...]:

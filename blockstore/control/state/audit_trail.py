@@ -16,7 +16,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from blockstore.codec.access_key import is_access_key
-from blockstore.codec.feature_level import LEVEL_WITH_AUDIT
 from blockstore.codec.files.control_record import AuditRecord, Transaction, decode_record, encode_record
 from blockstore.codec.messages import AuditEvent, AuditTrail, FetchAuditTrail
 from blockstore.codec.scope import Scope, drop_reading, find_role
@@ -51,9 +50,7 @@ def known_access_key(views: Views, peer: Peer, name: str) -> str:
 
 
 def with_events(views: Views, transaction: Transaction, events: Sequence[AuditRecord]) -> Transaction:
-    """Extend a transaction to append events and drop the oldest ones. Below level 5, return it unchanged."""
-    if views.common_level() < LEVEL_WITH_AUDIT:
-        return transaction
+    """Extend a transaction to append events and drop the oldest ones."""
     request = transaction.request
     stem = f"{views.revision:010x}-{request.session:x}-{request.number:x}"
     logs = [KINDS[event.code][0] for event in events]

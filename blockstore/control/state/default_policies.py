@@ -14,12 +14,10 @@ import msgspec
 from msgspec.structs import replace
 
 from blockstore import config
-from blockstore.codec.feature_level import LEVEL_WITH_RAISED_DEFAULTS
 from blockstore.codec.files.control_record import (
     DELETED,
     POLICY_CHOSEN,
     POLICY_DEFAULT,
-    POLICY_UNKNOWN,
     Transaction,
     VolumeRecord,
 )
@@ -49,15 +47,9 @@ class PolicyRaise(msgspec.Struct, frozen=True):
     """Whether there is also space to flatten the clones. Shared data gains replicas only that way."""
 
 
-def origin_of_request(views: Views, policy: str, target: int) -> int:
-    """Return the origin to record for a request with this policy and durability target.
-
-    Below the feature level, no policy is recorded as a default: an older node would acknowledge a request to
-    keep that policy without recording the choice.
-    """
-    if policy or target:
-        return POLICY_CHOSEN
-    return POLICY_DEFAULT if views.common_level() >= LEVEL_WITH_RAISED_DEFAULTS else POLICY_UNKNOWN
+def origin_of_request(policy: str, target: int) -> int:
+    """Return the origin to record for a request with this policy and durability target."""
+    return POLICY_CHOSEN if policy or target else POLICY_DEFAULT
 
 
 def is_reduced_default(text: str) -> bool:
@@ -79,8 +71,6 @@ def list_safer_policies(views: Views, text: str) -> list[Policy]:
 
 def find_below_default(views: Views, origin: int) -> list[VolumeRecord]:
     """Return the volumes whose policy has this origin and is less safe than the current default."""
-    if views.common_level() < LEVEL_WITH_RAISED_DEFAULTS:
-        return []
     texts = {text for text in views.policies_in_use() if list_safer_policies(views, text)}
     volumes = views.volumes() if texts else ()
     return [volume for volume in volumes if volume.policy in texts and has_origin(volume, origin)]

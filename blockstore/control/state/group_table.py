@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from blockstore import config
 from blockstore.codec.checksum import crc32c
-from blockstore.codec.feature_level import LEVEL_WITH_DISK_CLASSES, LEVEL_WITH_MACHINES
 from blockstore.codec.files.control_record import PolicyRecord, Transaction, encode_record
 from blockstore.codec.messages import Compare
 from blockstore.control.state.views import Views, policy_key
@@ -87,12 +86,7 @@ def _widest_domain(views: Views, policy: Policy, narrowest: Domain) -> Domain:
 
     if fits_zones(topology, policy) and fits_journal("zone"):
         return "zone"
-    is_understood = views.common_level() >= LEVEL_WITH_MACHINES
-    return (
-        "machine"
-        if is_understood and fits_machines(topology, policy) and fits_journal("machine")
-        else narrowest
-    )
+    return "machine" if fits_machines(topology, policy) and fits_journal("machine") else narrowest
 
 
 def choose_policy(views: Views, text: str, *, prefer_zones: bool = False) -> str:
@@ -116,10 +110,6 @@ def choose_policy(views: Views, text: str, *, prefer_zones: bool = False) -> str
     policy = Policy.parse(text)
     if not names_domain(text):
         policy = policy.with_domain(_widest_domain(views, policy, usual) if prefer_zones else usual)
-    if policy.domain == "machine":
-        views.require_level(LEVEL_WITH_MACHINES, f"the storage policy {text}", "omit the domain")
-    if policy.disk_class:
-        views.require_level(LEVEL_WITH_DISK_CLASSES, "disk classes")
     if policy.disk_class or any(topology.classes()):
         _check_classes_fit(topology, policy, text)
     available = n_domains(topology, policy.domain)
@@ -151,24 +141,6 @@ def _check_classes_fit(topology: Topology, policy: Policy, text: str) -> None:
                 f"Storage policy {text} needs disks {describe_class(part.disk_class)} in "
                 f"{_counted(part.n, part.domain)}{purpose}, but only {available} "
                 f"{'is' if available == 1 else 'are'} available. {_ADD_DISKS}"
-            )
-
-
-def check_understands_policies(views: Views, level: int) -> None:
-    """Raise InvalidRequest if a joining node of this feature level would misread a policy or a disk."""
-    if level < LEVEL_WITH_DISK_CLASSES and (
-        any(disk.disk_class for disk in views.disks())
-        or any(Policy.parse(record.text).disk_class for record in views.policies())
-    ):
-        raise InvalidRequest(
-            "This node runs an older release that does not support disk classes. Upgrade the node, then join "
-            "again."
-        )
-    for record in views.policies():
-        if level < LEVEL_WITH_MACHINES and Policy.parse(record.text).domain == "machine":
-            raise InvalidRequest(
-                f"This node runs an older release that does not support storage policy {record.text}. "
-                "Upgrade the node, then join again."
             )
 
 

@@ -13,7 +13,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from blockstore.codec.feature_level import LEVEL_WITH_SCOPES
 from blockstore.codec.files.control_record import LimitRecord, Transaction
 from blockstore.codec.messages import LimitView, SetLimit, SpaceReport
 from blockstore.codec.scope import check_pattern, matches
@@ -103,7 +102,6 @@ def _sum_reports(views: Views, reports: Iterable[SpaceReport]) -> Iterator[tuple
 
 def set_limit(views: Views, message: SetLimit) -> Transaction:
     """Build a transaction that replaces or removes a limit."""
-    views.require_level(LEVEL_WITH_SCOPES, "limits for groups of volumes")
     pattern, existing = message.pattern, views.limit(message.pattern)
     check_pattern(pattern)
     if any(

@@ -2,20 +2,11 @@
 
 from __future__ import annotations
 
-from blockstore.codec.feature_level import LEVEL_WITH_REPLACEMENT
 from blockstore.codec.files.control_record import AuditRecord, NodeRecord, Transaction
 from blockstore.control.state.audit_trail import with_events
-from blockstore.control.state.views import Views, node_key
+from blockstore.control.state.views import Views
 from blockstore.ids import NodeId
 from blockstore.runtime.interfaces import host_port
-
-
-def with_membership_events(views: Views, transaction: Transaction, *events: AuditRecord) -> Transaction:
-    """Extend a transaction to append the events, unless a member that it keeps could not describe them."""
-    kept = (node for node in views.nodes() if node_key(node.node) not in transaction.deletes)
-    if any(node.level < LEVEL_WITH_REPLACEMENT for node in kept):
-        return transaction
-    return with_events(views, transaction, events)
 
 
 def with_drain_event(
@@ -24,7 +15,7 @@ def with_drain_event(
     """Extend the leader's removal of a drained node with its event. `now` is a Unix time."""
     detail = f"{describe_location(node.host, node.port, node.machine)} was drained and removed"
     event = AuditRecord(now, leader, "node-removed", "", subject=str(node.node), detail=detail)
-    return with_membership_events(views, removal, event)
+    return with_events(views, removal, [event])
 
 
 def describe_location(host: str, port: int, machine: str) -> str:

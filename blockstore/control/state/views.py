@@ -61,7 +61,6 @@ from blockstore.control.state.indexes import RecordIndex, VolumeIndex
 from blockstore.control.state.machine import ControlState, VersionedValue
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.ids import DiskId, NodeId, VolumeId
-from blockstore.placement.policy import for_older_clients
 
 R = TypeVar("R", bound=ControlRecord)
 T = TypeVar("T")
@@ -261,13 +260,11 @@ def volume_views(views: Views, kind: str = "") -> tuple[VolumeView, ...]:
 
 
 def _volume_view(views: Views, volume: VolumeRecord, clone: CloneRecord | None) -> VolumeView:
-    policy = for_older_clients(volume.policy)  # see `client/exact_policies.py`
     return VolumeView(
-        volume.volume, volume.name, volume.kind, policy, volume.epoch, volume.owner,
+        volume.volume, volume.name, volume.kind, volume.policy, volume.epoch, volume.owner,
         "" if clone is None else f"{clone.parent}@{clone.snapshot}",
         clone is not None and is_to_flatten(views, clone), volume.target,
-        () if clone is None else tuple(base.volume for base in clone.bases),
-        "" if policy == volume.policy else volume.policy, volume.created,
+        () if clone is None else tuple(base.volume for base in clone.bases), created=volume.created,
     )  # fmt: skip
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from blockstore.codec.feature_level import LEVEL_WITH_ARCHIVE_CHECKS
 from blockstore.codec.files.control_record import (
     ArchiveAccessRecord,
     ArchiveCheckRecord,
@@ -70,7 +69,6 @@ def _is_due(views: Views, archive: ArchiveView, now: float) -> bool:
 
 def record_check(views: Views, message: RecordArchiveCheck, now: float) -> Transaction | None:
     """Build the transaction that stores a result. Return None if it is about another archive or copy."""
-    views.require_level(LEVEL_WITH_ARCHIVE_CHECKS, "checks of archives")
     check, draft = message.check, TransactionBuilder(views)
     if check.outcome not in ("intact", "missing", "damaged", *OBSTACLES):
         raise InvalidRequest(f"Unknown outcome {check.outcome!r} of an archive's check.")
@@ -106,7 +104,6 @@ def _merge(last: ArchiveCheckRecord, check: ArchiveCheck, now: float) -> Archive
 
 def set_access(views: Views, message: SetArchiveAccess) -> Transaction:
     """Build the transaction that stores the secrets of a repository, or removes them."""
-    views.require_level(LEVEL_WITH_ARCHIVE_CHECKS, "checks of archives")
     draft, key = TransactionBuilder(views), archive_access_key(message.repository)
     is_new = views.archive_access(message.repository) is None
     if not message.secret:

@@ -20,7 +20,6 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from blockstore.codec.feature_level import LEVEL_WITH_ARCHIVES
 from blockstore.codec.files.control_record import (
     ArchiveRecord,
     DeleteLoggingRecord,
@@ -58,7 +57,6 @@ def change_archive(
     views: Views, live: Collection[NodeId], message: ChangeArchive, now: float
 ) -> Transaction | None:
     """Build the transaction for an action. Return None if it has already taken effect."""
-    views.require_level(LEVEL_WITH_ARCHIVES, "archives")
     request, draft = message.archive, TransactionBuilder(views)
     check_archive_fields(request)
     existing, key = views.archive(request.name), archive_key(request.name)

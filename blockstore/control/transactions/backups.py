@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 
-from blockstore.codec.feature_level import LEVEL_WITH_BACKUP_LOCKS
 from blockstore.codec.files.control_record import (
     BackupLocksRecord,
     BackupRecord,
@@ -32,7 +31,6 @@ from blockstore.control.state.views import (
     repository_key,
     volume_key,
 )
-from blockstore.control.transactions.snapshot_schedules import check_level
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.schedules.clock_skew import is_in_future
 from blockstore.schedules.slots import parse_schedule
@@ -57,7 +55,6 @@ def set_backup_schedule(views: Views, message: SetBackupSchedule, now: float) ->
         draft.delete(backup_outcome_key(message.place.rstrip("/"), ""))
         draft.delete(backup_locks_key(message.place.rstrip("/")))
         return draft.finish(message.request)
-    check_level(views)
     parse_schedule(message.keep, message.zone, message.minute)
     if existing is None and len(views.backup_schedules()) >= REPOSITORIES_MAX:
         raise InvalidRequest(f"Cannot schedule backups to more than {REPOSITORIES_MAX} repositories.")
@@ -96,7 +93,6 @@ def note_backup(views: Views, message: NoteBackup, now: float = math.inf) -> Tra
     is_older = existing is not None and existing.taken >= taken and not is_in_future(existing.taken, now)
     if is_older or views.volume(message.volume) is None:
         return None
-    check_level(views)
     draft = TransactionBuilder(views)
     draft.rely_on(volume_key(message.volume))
     draft.put(
@@ -110,9 +106,7 @@ def note_backup_locks(views: Views, message: NoteBackupLocks, now: float) -> Tra
     """Build a transaction that stores or clears a repository's problem. Only the newest ones are kept."""
     repository, records = message.repository[:LOCATION_CHARS_MAX], views.backup_lock_problems()
     others = [record for record in records if record.repository != repository]
-    if views.common_level() < LEVEL_WITH_BACKUP_LOCKS or (
-        not message.problem and len(others) == len(records)
-    ):
+    if not message.problem and len(others) == len(records):
         return None
     draft, key = TransactionBuilder(views), backup_locks_key(repository)
     draft.rely_on(key)

@@ -8,7 +8,6 @@ deletion of a bucket removes every setting's key unconditionally (`deleted_paren
 from __future__ import annotations
 
 from blockstore.codec.access_blocks import find_conflicting_setting
-from blockstore.codec.feature_level import LEVEL_WITH_ACCESS_BLOCKS, LEVEL_WITH_BUCKET_SETTINGS
 from blockstore.codec.files.control_record import (
     BucketSettingRecord,
     Transaction,
@@ -59,7 +58,6 @@ def get_settings(views: Views, bucket: str, volume: VolumeId) -> BucketSettings:
 
 def set_setting(views: Views, message: SetBucketSetting) -> Transaction | None:
     """Build a transaction that replaces or deletes a setting. Return None if nothing changes."""
-    views.require_level(LEVEL_WITH_BUCKET_SETTINGS, "bucket settings")
     _check_bucket(views, message.bucket, message.volume)
     key = bucket_setting_key(message.volume, message.name)
     existing = views.state.find(key)
@@ -85,8 +83,6 @@ def set_setting(views: Views, message: SetBucketSetting) -> Transaction | None:
             f"The settings of all buckets can take at most {TOTAL_BYTES_MAX:,} bytes. Delete or shorten "
             "other settings first."
         )
-    if message.name in RESTRICTING_SETTINGS:
-        views.require_level(LEVEL_WITH_ACCESS_BLOCKS, f"the {message.name} setting")
     if message.name in _EXCLUSIVE_SETTINGS and not message.is_disabled:
         _exclude_conflicts(draft, views, message.bucket, record)
     draft.put(key, record)

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import msgspec
 from msgspec.structs import replace
 
-from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_MACHINES
+from blockstore.codec.feature_level import LEVEL
 from blockstore.codec.files.control_record import (
     DELETED,
     CloneBase,
@@ -36,7 +36,6 @@ from blockstore.control.state.default_policies import (
 )
 from blockstore.control.state.group_table import (
     build_table,
-    check_understands_policies,
     choose_policy,
     is_same_policy,
     topology_of,
@@ -60,12 +59,11 @@ from blockstore.control.transactions.deleted_parents import (
     is_deleted_parent,
     retain_deleted_parent,
 )
-from blockstore.control.transactions.disk_classes import accept_class
 from blockstore.control.transactions.guards import check_policy_unlocked, inherit_guard
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, kind_words, replaced
 from blockstore.ids import BY_NAME, DiskId, NodeId, RequestId, VolumeId
 from blockstore.placement.assumptions import DEFAULT_ASSUMPTIONS, Assumptions
-from blockstore.placement.policy import Policy, for_older_clients
+from blockstore.placement.policy import Policy, normalize_class
 from blockstore.placement.target import check_target, choose, target_text
 from blockstore.runtime.interfaces import Peer
 
@@ -174,7 +172,7 @@ def create_volume(
     owner = choose_owner(views, live, None, owner_load(views))
     draft.put(name_key(name), NameRecord(volume))
     record = VolumeRecord(volume, name, kind, text, 1, owner, None, (), created, target)
-    draft.put(volume_key(volume), replace(record, policy_origin=origin_of_request(views, policy, target)))
+    draft.put(volume_key(volume), replace(record, policy_origin=origin_of_request(policy, target)))
     return draft.finish(request)
 
 
@@ -194,7 +192,7 @@ def stage_volume(
     name, owner = staging_name(volume), choose_owner(views, live, None, owner_load(views))
     record = VolumeRecord(volume, name, kind, text, 1, owner, None, (), now, settings.target)
     if not settings.is_stored_policy:  # An archive does not record the origin of its policy.
-        record = replace(record, policy_origin=origin_of_request(views, settings.policy, settings.target))
+        record = replace(record, policy_origin=origin_of_request(settings.policy, settings.target))
     draft.put(name_key(name), NameRecord(volume))
     draft.put(volume_key(volume), record)
     return volume
@@ -252,14 +250,12 @@ def change_policy(
     """
     _check_target(policy, target)
     volume = _find_volume(views, name)
-    if not prefer_zones and policy == for_older_clients(volume.policy) != volume.policy:
-        policy = volume.policy  # an older client repeats the text that it was shown
     if policy and Policy.parse(policy).text == volume.policy:
         prefer_zones = False  # stored text keeps its meaning: repeating it must not move data
     draft = TransactionBuilder(views)
     disk_class = Policy.parse(volume.policy).disk_class
     text = _put_policy(draft, views, policy, target, assumptions, prefer_zones, disk_class)
-    origin = origin_of_request(views, policy, target)
+    origin = origin_of_request(policy, target)
     changes_origin = origin != volume.policy_origin and is_reduced_default(text)
     if (text, target) == (volume.policy, volume.target) and not changes_origin:
         return None
@@ -436,14 +432,12 @@ def join_node(
 ) -> Transaction:
     """Build a transaction that adds a node and its disks.
 
-    The disks enter the placement groups later (`tables_due`). While members run older releases, the machine's
-    name is left for the node to record later (`update_level`). The node may take an address of
+    The disks enter the placement groups later (`tables_due`). The node may take an address of
     `replaced_nodes`, which the caller removes in the same transaction.
     """
     _check_listening(listening)
     check_zone(zone)
-    check_understands_policies(views, level)
-    disk_class = accept_class(views, disk_class)
+    disk_class = normalize_class(disk_class)
     if machine:
         check_machine(machine)
     if not 0 < len(disk_bytes) <= DISKS_PER_NODE_MAX or min(disk_bytes) <= 0:
@@ -467,7 +461,6 @@ def join_node(
         draft.rely_on(node_key(oldest.node))  # Its upgrade must not overtake `check_joining_level`.
     node = NodeId(draft.take_ids("node", 1)[0])
     record = _node_record(node, 0, listening, zone, fingerprint, "active", level)
-    machine = machine if replaced_nodes else _recordable_machine(views, machine)  # No older member remains.
     draft.put(node_key(node), replace(record, machine=machine))
     for number, capacity in zip(draft.take_ids("disk", len(disk_bytes)), disk_bytes, strict=True):
         draft.put(disk_key(DiskId(number)), DiskRecord(DiskId(number), node, capacity, disk_class=disk_class))
@@ -530,14 +523,12 @@ def update_level(
 ) -> Transaction | None:
     """Build a transaction that updates the feature level, generation and machine in a node's record.
 
-    This is needed when the generation advances or an older release drops the fields. `machine` applies only
-    if the record has none. Returns None if the record is current or missing.
+    `machine` applies only if the record has none. Returns None if the record is current or missing.
     """
     record = views.node(node)
     if record is None:
         return None
-    machine = record.machine or _recordable_machine(views, machine)
-    updated = replace(record, level=LEVEL, age=max(age, record.age), machine=machine)
+    updated = replace(record, level=LEVEL, age=max(age, record.age), machine=record.machine or machine)
     if updated == record:
         return None
     draft = TransactionBuilder(views)
@@ -551,17 +542,11 @@ def change_machine(views: Views, *, node: NodeId, machine: str, request: Request
     if record is None:
         raise NotFound(f"node {node}", "node", str(node))
     check_machine(machine)
-    views.require_level(LEVEL_WITH_MACHINES, "machine names")
     if record.machine == machine:
         return None
     draft = TransactionBuilder(views)
     draft.put(node_key(node), replace(record, machine=machine))
     return draft.finish(request)
-
-
-def _recordable_machine(views: Views, machine: str) -> str:
-    """Return the machine name if every member understands machines, and otherwise no name."""
-    return machine if machine and views.common_level() >= LEVEL_WITH_MACHINES else ""
 
 
 def _check_listening(listening: NodeEndpoints) -> None:

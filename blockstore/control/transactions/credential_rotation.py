@@ -12,7 +12,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from blockstore.codec.access_key import ACCESS_KEY_PREFIX, check_secret, is_access_key
-from blockstore.codec.feature_level import LEVEL_WITH_AUDIT
 from blockstore.codec.files.control_record import (
     CredentialRecord,
     ExtendedKeyRecord,
@@ -46,7 +45,6 @@ def rotate_credential(
 
     Earlier overlaps end no later than the new one, so an overlap of 0 ends all of them.
     """
-    views.require_level(LEVEL_WITH_AUDIT, "rotating credentials")
     name, record = message.name, views.credential(message.name)
     if record is None or record.revoked:
         raise NotFound(f"valid credential {name!r}", "credential", name)

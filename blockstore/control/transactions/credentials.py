@@ -20,13 +20,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from blockstore.codec.access_key import ACCESS_KEY_PREFIX, check_secret, is_access_key, plain_role
-from blockstore.codec.feature_level import (
-    LEVEL_WITH_KEY_OPTIONS,
-    LEVEL_WITH_MACHINES,
-    LEVEL_WITH_MIRRORS,
-    LEVEL_WITH_RIGHTS,
-    LEVEL_WITH_SCOPES,
-)
 from blockstore.codec.files.control_record import (
     JOIN_PREFIX,
     CredentialRecord,
@@ -71,10 +64,8 @@ def create_credential(
 ) -> Transaction:
     """Build a transaction that registers a client certificate."""
     check_name(name)
-    if role == MIRROR:
-        views.require_level(LEVEL_WITH_MIRRORS, "the role mirror")
-    else:
-        _check_role(views, role)
+    if role != MIRROR:
+        _check_role(role)
     if not FINGERPRINT.fullmatch(fingerprint):
         raise InvalidRequest(
             "Invalid request from the client: a fingerprint must be the SHA-256 hash of a certificate, as "
@@ -82,7 +73,6 @@ def create_credential(
         )
     record = CredentialRecord(name, role, fingerprint)
     if scope is not None:
-        views.require_level(LEVEL_WITH_SCOPES, "certificates that are limited to volumes")
         check_scope(scope, role)
         record = ScopedCredentialRecord(name, role, fingerprint, scope=scope)
     return _register(views, record).finish(request)
@@ -117,7 +107,6 @@ def format_volumes(record: CredentialRecord) -> tuple[str, ...]:
 def create_join_credential(views: Views, message: CreateCredential, now: float) -> Transaction:
     """Build a transaction that registers a join credential, valid for an hour from wall-clock time `now`."""
     check_name(message.name)
-    _check_join_level(views)
     own, of_node = message.fingerprint, message.node_fingerprint
     if not FINGERPRINT.fullmatch(own) or not FINGERPRINT.fullmatch(of_node):
         raise InvalidRequest(
@@ -126,7 +115,6 @@ def create_join_credential(views: Views, message: CreateCredential, now: float) 
         )
     further = message.further_fingerprints
     if further:
-        views.require_level(LEVEL_WITH_MACHINES, "join credentials for several nodes")
         check_join_nodes(1 + len(further))
     if not all(map(FINGERPRINT.fullmatch, further)) or len({of_node, *further}) <= len(further):
         raise InvalidRequest("Invalid request from the client: a node fingerprint is malformed or repeated.")
@@ -157,8 +145,8 @@ def create_access_key(views: Views, message: CreateAccessKey, spare_grant_key: b
 
     Return None if the request supplies a secret and exactly this key exists.
     """
-    key_options.check_key_id(views, message.name)
-    _check_role(views, message.role)
+    key_options.check_key_id(message.name)
+    _check_role(message.role)
     if not FINGERPRINT.fullmatch(message.salt):
         raise InvalidRequest(
             "Invalid request from the client: the salt of an access key must be 64 hexadecimal digits."
@@ -171,13 +159,10 @@ def create_access_key(views: Views, message: CreateAccessKey, spare_grant_key: b
         )
     for bucket in buckets:
         check_name(bucket)
-    if buckets:
-        views.require_level(LEVEL_WITH_RIGHTS, "access keys restricted to buckets")
     record = CredentialRecord(
         message.name, ACCESS_KEY_PREFIX + message.role, ACCESS_KEY_PREFIX + message.salt, buckets=buckets
     )
     if isinstance(message, CreateExtendedKey):
-        views.require_level(LEVEL_WITH_KEY_OPTIONS, "access keys with prefixes or a supplied secret")
         if message.secret is not None:
             check_secret(message.secret)
         if _is_registered(views, message):
@@ -287,14 +272,12 @@ def get_created_key(views: Views, message: CreateAccessKey, caller: Peer) -> Acc
     return get_access_key(views, message.name, caller)
 
 
-def _check_role(views: Views, role: str) -> None:
-    """Reject the roles join and mirror, an unknown role, or a role that some node does not support yet."""
+def _check_role(role: str) -> None:
+    """Reject the roles join and mirror, and unknown roles."""
     if role in (JOIN, MIRROR):
         raise InvalidRequest(f"An access key cannot have the role {role}. Create a credential file instead.")
     if role not in ROLES:
         raise InvalidRequest(f"{role!r} is not a valid role. Use {', '.join(ROLES)}, {MIRROR} or {JOIN}.")
-    if role == "edit":
-        views.require_level(LEVEL_WITH_RIGHTS, "the role edit")
 
 
 def _register(views: Views, record: CredentialRecord) -> TransactionBuilder:
@@ -390,7 +373,6 @@ def consume_join_credential(
     views: Views, record: CredentialRecord, joining: Transaction, fingerprint: str
 ) -> Transaction:
     """Extend `joining`, the transaction that creates a node, to mark the node's certificate as used."""
-    _check_join_level(views)
     draft = TransactionBuilder(views)
     unused = record.further_fingerprints + (() if record.node else (record.node_fingerprint,))
     further = tuple(other for other in unused if other != fingerprint)
@@ -400,11 +382,6 @@ def consume_join_credential(
     draft.put(credential_key(record.name), used)
     mark = draft.finish(joining.request)
     return replace(joining, compares=joining.compares + mark.compares, puts=joining.puts + mark.puts)
-
-
-def _check_join_level(views: Views) -> None:
-    """Raise InvalidRequest if any node is too old to support the role join."""
-    views.require_level(LEVEL_WITH_RIGHTS, "the role join", "join with an admin credential")
 
 
 def _expired_error(record: CredentialRecord) -> PermissionDenied:

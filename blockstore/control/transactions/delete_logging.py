@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from blockstore.codec.feature_level import LEVEL_WITH_AUDIT
 from blockstore.codec.files.control_record import DeleteLoggingRecord, Transaction
 from blockstore.codec.messages import SetDeleteLogging
 from blockstore.control.state.transaction_builder import TransactionBuilder
@@ -13,7 +12,6 @@ from blockstore.errors import InvalidRequest, NotFound, kind_words
 
 def set_delete_logging(views: Views, message: SetDeleteLogging) -> Transaction | None:
     """Build a transaction that changes the setting. Return None if it already has that value."""
-    views.require_level(LEVEL_WITH_AUDIT, "logging deletions")
     volume = views.volume_by_name(message.name)
     if volume is None or is_deleted_parent(volume):
         raise NotFound(f"volume {message.name!r}", "volume", message.name)

@@ -6,7 +6,6 @@ from dataclasses import replace
 
 from msgspec.structs import replace as replace_fields
 
-from blockstore.codec.feature_level import LEVEL_WITH_DISK_CLASSES
 from blockstore.codec.files.control_record import Transaction
 from blockstore.control.state.group_table import n_domains, topology_of
 from blockstore.control.state.transaction_builder import TransactionBuilder
@@ -15,13 +14,6 @@ from blockstore.errors import InvalidRequest, NotFound
 from blockstore.ids import DiskId, RequestId
 from blockstore.placement.policy import Policy, describe_class, normalize_class
 from blockstore.placement.topology import Topology
-
-
-def accept_class(views: Views, name: str) -> str:
-    """Return the class as it is stored. Raise InvalidRequest if it is invalid or a member is too old."""
-    if disk_class := normalize_class(name):
-        views.require_level(LEVEL_WITH_DISK_CLASSES, "disk classes")
-    return disk_class
 
 
 def change_class(views: Views, *, disk: DiskId, name: str, request: RequestId) -> Transaction | None:
@@ -33,7 +25,7 @@ def change_class(views: Views, *, disk: DiskId, name: str, request: RequestId) -
     record = views.disk(disk)
     if record is None:
         raise NotFound(f"disk {disk}", "disk", str(disk))
-    disk_class = accept_class(views, name)
+    disk_class = normalize_class(name)
     if record.disk_class == disk_class:
         return None
     _check_policies_fit(views, disk, disk_class)

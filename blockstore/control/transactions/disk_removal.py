@@ -1,7 +1,7 @@
 """Control plane transactions for a disk that is missing from a running node, or that is being removed.
 
-Only the disk's own node submits them (`daemon/disks/watch.py`, `daemon/disks/removal.py`), and
-only at feature level 5. Two marks in a disk's record are independent of the states in `decommission.py`:
+Only the disk's own node submits them (`daemon/disks/watch.py`, `daemon/disks/removal.py`). Two marks in a
+disk's record are independent of the states in `decommission.py`:
 
 - `missing`: The node cannot use the disk. Owners treat it like a disk of an offline node. If it stays away
   for as long as such a node may, it becomes lost and its data is rebuilt.

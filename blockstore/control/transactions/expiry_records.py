@@ -4,7 +4,7 @@ A record is keyed by the bucket's ID, so neither a clone nor a later bucket of t
 record outlives its bucket: a change compares the bucket's name record, and the deletion of a bucket removes
 the key unconditionally (`deleted_parents.py`). `expiry/control_requests.py` describes the actions.
 
-From feature level 8, a file tree can have a record without rules, so that the job deletes expired snapshots.
+A file tree can have a record without rules, so that the job deletes expired snapshots.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ import math
 
 from msgspec.structs import replace
 
-from blockstore.codec.feature_level import LEVEL_WITH_EXPIRY_RECORDS, LEVEL_WITH_RM_SNAPSHOTS
 from blockstore.codec.files.control_record import ExpiryRecord, Transaction
 from blockstore.codec.messages import EXPIRY_OUTCOMES, ChangeExpiry, ExpiryState, RecordExpiryRun
 from blockstore.control.state.transaction_builder import TransactionBuilder
@@ -41,7 +40,6 @@ def list_states(views: Views, volume: VolumeId) -> tuple[ExpiryState, ...]:
 
 def change_record(views: Views, message: ChangeExpiry, now: float) -> Transaction | None:
     """Build the transaction for an action. Return None if nothing changes."""
-    views.require_level(LEVEL_WITH_EXPIRY_RECORDS, "expiry rules")
     existing = views.expiry(message.volume)
     record: ExpiryRecord | None = existing
     current = existing or ExpiryRecord(message.volume, b"", False, now)
@@ -106,7 +104,7 @@ def _write(views: Views, volume: VolumeId, record: ExpiryRecord | None, request:
 def _find_volume_name(views: Views, volume: VolumeId, expiry: ExpiryRecord | None) -> str:
     """Return the name of the volume, or raise NotFound unless it can have this expiry record."""
     record = views.volume(volume)
-    allows_tree = (expiry is None or not expiry.has_rules) and views.common_level() >= LEVEL_WITH_RM_SNAPSHOTS
+    allows_tree = expiry is None or not expiry.has_rules
     if record is None or not (record.kind == "bucket" or (record.kind == "tree" and allows_tree)):
         raise NotFound(f"bucket with ID {volume}", "bucket", str(volume))
     return record.name

@@ -10,7 +10,6 @@ from __future__ import annotations
 from itertools import islice
 
 from blockstore.codec.access_key import is_access_key
-from blockstore.codec.feature_level import LEVEL_WITH_SCOPES
 from blockstore.codec.files.control_record import FetchedSecretRecord, Transaction
 from blockstore.control.state.audit_trail import credential_of
 from blockstore.control.state.transaction_builder import TransactionBuilder
@@ -28,7 +27,7 @@ def is_unrecorded(views: Views, name: str, caller: Peer) -> bool:
     key, fetched = views.credential(name), views.fetched_secret(name, caller.name)
     if key is None or key.revoked or not credential_of(views, caller):
         return False
-    return views.common_level() >= LEVEL_WITH_SCOPES and fetched != FetchedSecretRecord(key.fingerprint)
+    return fetched != FetchedSecretRecord(key.fingerprint)
 
 
 def record_fetch(views: Views, name: str, caller: Peer, request: RequestId) -> Transaction | None:

@@ -1,8 +1,7 @@
 """The optional parts of an S3 access key: a foreign key ID, a supplied secret and prefixes.
 
-All three need feature level 5. A key with a supplied secret or with prefixes is an `ExtendedKeyRecord`, which
-holds a sealed secret for each of its fingerprints whose secret was supplied. The other secrets are derived.
-This module performs no I/O.
+A key with a supplied secret or with prefixes is an `ExtendedKeyRecord`, which holds a sealed secret for each
+of its fingerprints whose secret was supplied. The other secrets are derived. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -14,10 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from blockstore.codec.access_key import NAME_CHARS_MAX, derive_secret
-from blockstore.codec.feature_level import LEVEL_WITH_KEY_OPTIONS
 from blockstore.codec.files.control_record import CredentialRecord, ExtendedKeyRecord
-from blockstore.control.state.views import Views
-from blockstore.control.transactions.commands import check_name
 from blockstore.errors import InvalidRequest
 
 PREFIXES_MAX: Final = 100
@@ -31,7 +27,7 @@ _KEY_ID = re.compile(rf"(?!-)(?!.*[/,=:])[!-~]{{1,{NAME_CHARS_MAX}}}")
 _CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
-def check_key_id(views: Views, name: str) -> None:
+def check_key_id(name: str) -> None:
     """Raise InvalidRequest unless an access key can have this name."""
     if not _KEY_ID.fullmatch(name):
         # The name is not quoted, because it may be a secret that was passed by mistake.
@@ -39,11 +35,6 @@ def check_key_id(views: Views, name: str) -> None:
             f"The access key ID is not a valid name. Use 1 to {NAME_CHARS_MAX} printable ASCII characters "
             "other than space, '/', ',', '=' and ':', and do not start with '-'."
         )
-    try:
-        check_name(name)
-    except InvalidRequest:
-        feature = "access key IDs with upper case letters or special characters"
-        views.require_level(LEVEL_WITH_KEY_OPTIONS, feature)
 
 
 def normalize_prefixes(pairs: Iterable[tuple[str, str]]) -> tuple[tuple[str, str], ...]:

@@ -12,7 +12,6 @@ import re
 
 from msgspec.structs import replace
 
-from blockstore.codec.feature_level import LEVEL_WITH_MIRRORS, LEVEL_WITH_SNAPSHOT_NOTES
 from blockstore.codec.files.control_record import DELETED, MirrorRecord, PeerRecord, Transaction, VolumeRecord
 from blockstore.codec.messages import (
     ChangeMirror,
@@ -68,7 +67,6 @@ def find_access(views: Views, name: str) -> PeerAccess:
 
 def change_peer(views: Views, message: ChangePeer) -> Transaction | None:
     """Build a transaction that adds, replaces or removes a peer. Return None if nothing changes."""
-    views.require_level(LEVEL_WITH_MIRRORS, "mirroring")
     draft, key = TransactionBuilder(views), peer_key(message.name)
     if not message.address:
         _find_peer(views, message.name)
@@ -101,7 +99,6 @@ def change_peer(views: Views, message: ChangePeer) -> Transaction | None:
 
 def change_mirror(views: Views, message: ChangeMirror, now: float) -> Transaction | None:
     """Build a transaction that adds or removes a mirror, or changes its interval. None means no change."""
-    views.require_level(LEVEL_WITH_MIRRORS, "mirroring")
     volume, existing = _find_volume(views, message.volume), views.mirror(message.volume)
     draft, key = TransactionBuilder(views), mirror_key(message.volume)
     if not message.peer:
@@ -127,7 +124,6 @@ def change_mirror(views: Views, message: ChangeMirror, now: float) -> Transactio
     if (delay := message.delete_snapshots_after) == math.inf:
         record = replace(record, delete_snapshots_after=None)
     elif delay is not None:
-        views.require_level(LEVEL_WITH_SNAPSHOT_NOTES, "deleting mirrored snapshots")
         record = replace(record, delete_snapshots_after=delay)
     if record == existing:
         return None

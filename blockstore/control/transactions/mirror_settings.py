@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import hashlib
 
-from blockstore.codec.feature_level import LEVEL_WITH_SITES
 from blockstore.codec.files.control_record import SettingsBaseRecord, Transaction, VolumeRecord
 from blockstore.codec.messages import (
     EXPIRY_SETTING,
@@ -50,7 +49,6 @@ def find_settings(views: Views, volume: VolumeId) -> MirrorSettings:
 
 def change_settings(views: Views, message: ChangeMirrorSettings, now: float) -> Transaction:
     """Build the transaction that stores a base together with one setting."""
-    views.require_level(LEVEL_WITH_SITES, "mirrored settings")
     volume, current = _find_volume(views, message.volume), find_settings(views, message.volume)
     setting, base = message.setting, message.base
     names = {*base.differing, *(name for name, _ in base.digests), *([setting.name] if setting else [])}

@@ -17,7 +17,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from blockstore.codec.feature_level import LEVEL_WITH_AUDIT
 from blockstore.codec.files.control_record import (
     AuditRecord,
     NodeKeyRecord,
@@ -39,7 +38,6 @@ BUS_KEY_CHARS: Final = 40
 
 def register_next_key(views: Views, message: RegisterNodeKey, fingerprint: str) -> Transaction | None:
     """Build a transaction that registers a node's next key. Return None if it is already registered."""
-    views.require_level(LEVEL_WITH_AUDIT, "rotating node keys")
     if views.cluster().security != "tls":
         raise InvalidRequest("This cluster does not use TLS, so its nodes have no keys.")
     record = views.node(message.node)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from blockstore.codec.feature_level import LEVEL_WITH_SITES
 from blockstore.codec.files.control_record import PairingRecord
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import Views, pairing_key, site_key
@@ -15,7 +14,7 @@ FORGOTTEN_MAX = 400
 def keep_unpaired(draft: TransactionBuilder, views: Views, volume: VolumeId) -> None:
     """Record that the volume's mirror, if it has one, must not be added again automatically."""
     mirror = views.mirror(volume)
-    if mirror is not None and views.common_level() >= LEVEL_WITH_SITES:
+    if mirror is not None:
         draft.put(pairing_key(mirror.peer, mirror.remote), PairingRecord(mirror.peer, mirror.remote))
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 
-from blockstore.codec.feature_level import LEVEL_WITH_REPLACEMENT
 from blockstore.codec.files.control_record import NodeRecord, ReplacementGrantRecord, Transaction
 from blockstore.codec.messages import CreateCredential, ReplaceNodes
 from blockstore.control.health.disk_loss import DiskLoss
@@ -40,9 +39,6 @@ def with_grant(views: Views, creation: Transaction, message: CreateCredential) -
         return creation
     if message.role != JOIN:
         raise InvalidRequest("Only a credential with the role join names nodes to replace.")
-    views.require_level(
-        LEVEL_WITH_REPLACEMENT, "join credentials that replace nodes", "join with an admin credential"
-    )
     nodes = tuple(record.node for record in find_replaced(views, message.replaces))
     draft = TransactionBuilder(views)
     draft.include(creation)
@@ -66,11 +62,6 @@ def check_request(views: Views, peer: Peer, message: ReplaceNodes, old: Sequence
     if len({record.machine for record in old} - {""}) > 1:
         raise InvalidRequest(
             f"The {describe_nodes(nodes)} are on different machines. Replace one machine at a time."
-        )
-    if outdated := {record.node for record in views.nodes() if record.level < LEVEL_WITH_REPLACEMENT} - nodes:
-        raise InvalidRequest(
-            f"The older release on {describe_nodes(outdated)} does not support replacing nodes. Upgrade all "
-            "remaining nodes first."
         )
     classes = {disk.disk_class for node in nodes for disk in views.disks_of(node)}
     if classes and normalize_class(message.disk_class) not in classes:

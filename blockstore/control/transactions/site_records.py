@@ -16,7 +16,6 @@ from collections.abc import Collection
 from msgspec.structs import replace
 
 from blockstore.codec.access_key import is_access_key, plain_role
-from blockstore.codec.feature_level import LEVEL_WITH_SITES
 from blockstore.codec.files.control_record import PairingRecord, SiteRecord, Transaction
 from blockstore.codec.messages import ChangeMirror, ChangeSite, KeyScope, KeyScopes, SetSiteRule, SiteState
 from blockstore.control.state.group_table import choose_policy
@@ -51,7 +50,6 @@ def list_key_scopes(views: Views) -> KeyScopes:
 
 def set_rule(views: Views, message: SetSiteRule) -> Transaction | None:
     """Build a transaction that sets or removes a peer's rule. Return None if nothing changes."""
-    views.require_level(LEVEL_WITH_SITES, "mirroring all volumes")
     peer, existing, rule = views.peer(message.peer), views.site(message.peer), message.rule
     if peer is None:
         raise NotFound(f"peer {message.peer[:64]!r}", "peer", message.peer[:64])

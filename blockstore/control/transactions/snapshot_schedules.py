@@ -5,13 +5,12 @@ This module performs no I/O. Volume owners take the snapshots (`volume/maintenan
 
 from __future__ import annotations
 
-from blockstore.codec.feature_level import LEVEL_WITH_SCHEDULES
 from blockstore.codec.files.control_record import ScheduleRecord, Transaction
 from blockstore.codec.messages import ScheduleView, SetSchedule
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import Views, name_key, schedule_key
 from blockstore.control.transactions.deleted_parents import is_deleted_parent
-from blockstore.errors import InvalidRequest, NotFound
+from blockstore.errors import NotFound
 from blockstore.schedules.slots import parse_schedule
 
 
@@ -29,7 +28,6 @@ def set_schedule(views: Views, message: SetSchedule, now: float) -> Transaction 
         draft.rely_on(key)
         draft.delete(key)
         return draft.finish(message.request)
-    check_level(views)
     parse_schedule(message.keep, message.zone, message.minute)
     if existing is not None and (existing.keep, existing.zone, existing.minute) == (
         message.keep,
@@ -40,15 +38,6 @@ def set_schedule(views: Views, message: SetSchedule, now: float) -> Transaction 
     record = ScheduleRecord(volume.volume, message.keep, message.zone, message.minute, now)
     draft.put(key, record)
     return draft.finish(message.request)
-
-
-def check_level(views: Views) -> None:
-    """Raise InvalidRequest if any node is too old to support schedules."""
-    if views.common_level() < LEVEL_WITH_SCHEDULES:
-        raise InvalidRequest(
-            "Some nodes run an older release that does not support schedules. Upgrade them first (see "
-            "`blockstore cluster upgrade-check`)."
-        )
 
 
 def schedule_views(views: Views) -> tuple[ScheduleView, ...]:

@@ -27,7 +27,6 @@ from blockstore.codec.messages import AddDisk, CheckDisk, DiskAdded, DiskWarning
 from blockstore.config import HEARTBEAT_SECONDS, OPERATION_SECONDS
 from blockstore.control.capacities import update_capacities
 from blockstore.control.transactions.decommission import register_disk, reserve_disk
-from blockstore.control.transactions.disk_classes import accept_class
 from blockstore.daemon.node import StorageNode
 from blockstore.daemon.setup.disk_identity import (
     CHECK_BEFORE_WIPING,
@@ -40,7 +39,7 @@ from blockstore.daemon.setup.shared_file_systems import describe_shared_file_sys
 from blockstore.errors import BlockStoreError, Busy, InvalidRequest, TransactionConflict, of_path
 from blockstore.ids import DiskId, RequestId
 from blockstore.node.disk.formatting import format_disk, read_superblock
-from blockstore.placement.policy import describe_class
+from blockstore.placement.policy import describe_class, normalize_class
 from blockstore.runtime.interfaces import DiskIo, IncomingCall
 from blockstore.runtime.machine.file_systems import warn_if_unreliable
 
@@ -93,7 +92,7 @@ class AddDiskService:
     async def _add(self, path: Path, class_name: str) -> DiskAdded:
         """Prepare, attach and register the disk at `path`, skipping steps that are already done."""
         node = self._node
-        disk_class = accept_class(node.control.views, class_name)
+        disk_class = normalize_class(class_name)
         location = await trio.to_thread.run_sync(self._find, path) or await self._prepare_disk(path)
         if location.disk not in node.disks:
             await node.attachment.attach(location)

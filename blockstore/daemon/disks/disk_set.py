@@ -14,12 +14,9 @@ from functools import partial
 
 import trio
 
-from blockstore.codec.feature_level import LEVEL_WITH_CLEAN_CLOSE, LEVEL_WITH_DISK_REMOVAL
-from blockstore.codec.files.control_record import NodeRecord, decode_record
-from blockstore.control.member_list import read_members
 from blockstore.control.transactions.disk_removal import MissingDisk
 from blockstore.daemon.backends import NodeBackend
-from blockstore.daemon.setup.node_directory import CONTROL, DiskLocation, NodeFile
+from blockstore.daemon.setup.node_directory import DiskLocation, NodeFile
 from blockstore.errors import BlockStoreError, Corrupt, DiskFailed, NotAStore, NotFound
 from blockstore.ids import DiskId, VolumeId
 from blockstore.node.disk.clean_close import close_cleanly
@@ -74,22 +71,11 @@ async def probe_disk(backend: NodeBackend, location: DiskLocation, cluster: str)
 
 
 async def may_start_without_disks(node_file: NodeFile, new_backend: Callable[[], NodeBackend]) -> bool:
-    """Return True if the node has several disks, one is present, and all nodes understand missing disks."""
+    """Return True if the node has several disks, and at least one of them is present."""
     if len(node_file.disks) < 2:
         return False
     backend = new_backend()
-    if all([await probe_disk(backend, location, node_file.cluster) for location in node_file.disks]):
-        return False
-    async with backend.open_disk(CONTROL) as control_disk:
-        try:
-            members = await control_disk.offload(partial(read_members, control_disk))
-        except Corrupt:
-            return False
-    items = () if members is None else members.items
-    nodes = (
-        decode_record(item.value, NodeRecord, item.key) for item in items if item.key.startswith("node/")
-    )
-    return min((node.level for node in nodes), default=0) >= LEVEL_WITH_DISK_REMOVAL
+    return not all([await probe_disk(backend, location, node_file.cluster) for location in node_file.disks])
 
 
 class OpenDisk:
@@ -186,9 +172,9 @@ class DiskSet:
         since = self._backend.clock.now() if earlier is None else earlier.since
         self.missing[location.disk] = MissingDisk(description, since)
 
-    def expect_clean_close(self, common_level: int) -> None:
-        """Make `close_all` record the lengths of open fragments, if the feature level allows it."""
-        self._records_close = common_level >= LEVEL_WITH_CLEAN_CLOSE
+    def expect_clean_close(self) -> None:
+        """Make `close_all` record the lengths of open fragments."""
+        self._records_close = True
 
     async def close_all(self) -> None:
         """Close the disks in the reverse order of opening."""

@@ -23,7 +23,6 @@ from typing import Protocol
 
 import trio
 
-from blockstore.codec.feature_level import LEVEL_WITH_DISK_REMOVAL
 from blockstore.codec.files.control_record import DiskRecord, Transaction
 from blockstore.codec.wire.disk_messages import DiskDependents, DiskRemoval, FetchDiskDependents, RemoveDisk
 from blockstore.codec.wire.general_messages import check_response
@@ -106,7 +105,6 @@ class RemoveDiskService:
         if self._clock.now() >= call.deadline:  # The caller has reported a failure.
             raise Busy("another disk was being changed")
         await self._control.catch_up(call.deadline)
-        self._control.views.require_level(LEVEL_WITH_DISK_REMOVAL, "removing disks")
         disk = self._resolve(message)
         location, record = self._location(disk), self._control.views.disk(disk)
         loss = DiskLoss()

@@ -13,7 +13,6 @@ from functools import partial
 
 import trio
 
-from blockstore.codec.feature_level import LEVEL_WITH_DISK_REMOVAL
 from blockstore.codec.files.superblock import Superblock
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.state.views import disk_key
@@ -59,11 +58,10 @@ class DiskWatcher:
         await control.started()  # Only now is it known whether the node was restored from a copy.
         while True:
             revision = control.revision
-            if control.views.common_level() >= LEVEL_WITH_DISK_REMOVAL:
-                async with node.disk_lock:
-                    await self._check_disks()
-                    await self._record()
-                    await self._record_classes()
+            async with node.disk_lock:
+                await self._check_disks()
+                await self._record()
+                await self._record_classes()
             if len(node.node_file.disks) < 2 and len(control.views.disks_of(control.me)) < 2:
                 await self._wait_for_change(revision)
             await self._clock.sleep_until(self._clock.now() + DISK_PROBE_SECONDS)

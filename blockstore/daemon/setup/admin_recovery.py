@@ -14,7 +14,6 @@ from pathlib import Path
 import trio
 
 from blockstore.codec import credential
-from blockstore.codec.feature_level import LEVEL_WITH_AUTHORITIES
 from blockstore.codec.files import raft_file
 from blockstore.codec.files.control_record import (
     AuditRecord,
@@ -138,9 +137,6 @@ def _build_registration(
     views: Views, name: str, fingerprint: str, authority: str, request: RequestId
 ) -> Transaction:
     """Build the transaction that registers an admin credential and its certificate authority."""
-    if views.common_level() < LEVEL_WITH_AUTHORITIES:
-        cause = views.describe_older_nodes(LEVEL_WITH_AUTHORITIES)
-        raise InvalidRequest(f"{cause} that would reject the new credential. Upgrade all nodes first.")
     creation = create_credential(views, name=name, role="admin", fingerprint=fingerprint, request=request)
     key = authority_key(credential.fingerprint_of_pem(authority))
     authority_put = key, encode_record(AuthorityRecord(authority))

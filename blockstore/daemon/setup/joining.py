@@ -12,8 +12,9 @@ from contextlib import suppress
 
 import trio
 
+from blockstore.client.cluster import describe_outdated
 from blockstore.codec import credential
-from blockstore.codec.feature_level import LEVEL_WITH_DISK_CLASSES, LEVEL_WITH_REPLACEMENT
+from blockstore.codec.feature_level import LEVEL_MIN
 from blockstore.codec.frame import FrameWire
 from blockstore.codec.messages import (
     FetchView,
@@ -89,8 +90,6 @@ async def join(
                 connection: RpcChannel = network.channel(Address(host, port))
                 try:
                     await _check_all_reachable(network, connection, (request.host, request.port), clock)
-                    if request.disk_class:
-                        await _check_supports_classes(connection, clock)
                     if isinstance(request, ReplaceNodes):
                         connection = await _connect_to_leader(network, connection, clock)
                     response = await connection.call(request, (), Attempt(clock.now(), seconds=CALL_SECONDS))
@@ -166,18 +165,15 @@ async def _connect_to_leader(network: Network, connection: RpcChannel, clock: Re
     leader = next((node for node in view.nodes if node.node == view.leader and node.live), None)
     if leader is None:
         raise Unavailable("the control plane has no leader, and needs a majority of its voters to elect one")
-    channel = network.channel(Address(leader.host, leader.port, "", "", view.cluster_id, leader.node))
-    if (await _fetch_view_at(channel, clock)).own_level < LEVEL_WITH_REPLACEMENT:
-        raise InvalidRequest(
-            f"The older release on node {leader.node} does not support replacing nodes. Upgrade all "
-            "remaining nodes first."
-        )
-    return channel
+    return network.channel(Address(leader.host, leader.port, "", "", view.cluster_id, leader.node))
 
 
 async def _fetch_view_at(connection: RpcChannel, clock: RealClock) -> View:
     request = FetchView()
-    return check_response(request, (await connection.call(request, (), clock.now() + CALL_SECONDS)).message)
+    view = check_response(request, (await connection.call(request, (), clock.now() + CALL_SECONDS)).message)
+    if view.level < LEVEL_MIN:
+        raise describe_outdated(view)
+    return view
 
 
 def _open_network(clock: RealClock, bundle: credential.Bundle | None) -> RealNetwork:
@@ -216,18 +212,8 @@ async def _check_all_reachable(
             )
 
 
-async def _check_supports_classes(connection: RpcChannel, clock: RealClock) -> None:
-    """Raise InvalidRequest if a member is too old for disk classes. It would ignore the request's class."""
-    view = (await connection.call(FetchView(), (), clock.now() + CALL_SECONDS)).message
-    if not isinstance(view, View) or view.level < LEVEL_WITH_DISK_CLASSES:
-        raise InvalidRequest(
-            "A node runs an older release that does not support disk classes. Upgrade all nodes first."
-        )
-
-
 async def _fetch_live_nodes(connection: RpcChannel, clock: RealClock) -> list[NodeView]:
-    view = (await connection.call(FetchView(), (), clock.now() + CALL_SECONDS)).message
-    return [node for node in view.nodes if node.live] if isinstance(view, View) else []
+    return [node for node in (await _fetch_view_at(connection, clock)).nodes if node.live]
 
 
 async def _probe_node(network: Network, node: NodeView, clock: RealClock) -> str:

@@ -112,9 +112,7 @@ class NodeService:
                 raise _failed_precondition(
                     f"The access mode allows one pod, and {binds[0].path} uses the volume."
                 )
-            if use.needs_node_lock and existing and is_published:
-                self._lock_node_for_running_pod(existing)
-            elif use.needs_node_lock:
+            if use.needs_node_lock and not (existing and is_published):
                 self._lock_node(staged)
             if use.group is not None:
                 self._assign_group(staged, use.group)
@@ -270,20 +268,11 @@ class NodeService:
                 "has died. Stop its pods there, or wait for a dead mount's lock to expire.",
             ) from None
         except OSError as error:
-            if error.errno != errno.ENODATA:
-                raise CsiError(
-                    StatusCode.UNAVAILABLE,
-                    f"Cannot lock {entry.volume_id} for this node: {error.strerror}. "
-                    "Check the mounter and the store.",
-                ) from error
-            log.warning("node_not_locked volume=%s why='the mounter runs release 0.3.0'", entry.volume_id)
-
-    def _lock_node_for_running_pod(self, published: NodeMount) -> None:
-        """Try to lock a volume that release 0.3.0 may have published, possibly on several nodes."""
-        try:
-            self._lock_node(published)
-        except CsiError as error:
-            log.warning("node_not_locked volume=%s why=%r", published.volume_id, str(error))
+            raise CsiError(
+                StatusCode.UNAVAILABLE,
+                f"Cannot lock {entry.volume_id} for this node: {error.strerror}. "
+                "Check the mounter and the store.",
+            ) from error
 
     def _assign_group(self, staged: NodeMount, group: int) -> None:
         """Let `group` write in the root directory. The first group keeps it, as its pods may be running."""

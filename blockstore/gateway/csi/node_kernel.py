@@ -145,7 +145,7 @@ class RootDirectories:
         self._run(entry, _CHECK_EXISTENCE, timeout_seconds)
 
     def lock_node(self, entry: NodeMount, mount_id: str, timeout_seconds: float) -> None:
-        """Acquire the node's lock. Raise EAGAIN if another node has it, and ENODATA for an older server."""
+        """Acquire the node's lock. Raise EAGAIN if another node has it."""
         self._run(entry, _LOCK_NODE, timeout_seconds, mount_id)
 
     def fetch_space(self, entry: NodeMount, timeout_seconds: float) -> tuple[int, int, bool]:

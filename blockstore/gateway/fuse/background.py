@@ -8,7 +8,6 @@ from contextlib import suppress
 
 import trio
 
-from blockstore.codec.feature_level import LEVEL_WITH_CACHE_LEASES
 from blockstore.codec.messages import SUBJECT_BYTES, Watch, WatchResponse
 from blockstore.errors import BlockStoreError, NoSpace, ReadOnlyVolume
 from blockstore.gateway.fuse.cache.nodes import FuseNode
@@ -316,8 +315,6 @@ class MountBackgroundTasks:
                 memory.note(key, last)
             memory.last_update_at = current_at
             self._state.stale_entries.add(names)
-            level = self._state.tree.session.cluster.level
-            self._state.kernel_names.are_reports_exact = level >= LEVEL_WITH_CACHE_LEASES
             self._state.kernel_names.on_report(keys, since, now)
             self._interest.on_response(changed)
             await self._renamed_files.follow(changed, has_remote_changes=bool(remote_changes))

@@ -7,7 +7,6 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from blockstore.codec.feature_level import LEVEL_WITH_INTERESTS
 from blockstore.codec.messages import (
     SUBJECT_BYTES,
     WRITING_SUBJECTS_MAX,
@@ -36,9 +35,7 @@ class MountInterest:
     @property
     def token(self) -> int | None:
         """The value for `Watch.token`."""
-        state = self._state
-        is_wanted = not state.is_alone and state.tree.session.cluster.level >= LEVEL_WITH_INTERESTS
-        return self._token if is_wanted else None
+        return None if self._state.is_alone else self._token
 
     def extend_watch(self, watch: Watch) -> Watch:
         """Add the answer to the last offer, and the subjects that the mount is appending to."""

@@ -12,9 +12,7 @@ import trio
 from blockstore.admin.usable_space import find_usable_space
 from blockstore.api.store import Store
 from blockstore.client.volume_roles import fetch_role
-from blockstore.client.volume_settings import fetch_setting
-from blockstore.codec.feature_level import LEVEL_WITH_SCOPES
-from blockstore.codec.messages import QUOTA_SETTING, FetchUsage
+from blockstore.codec.messages import FetchUsage
 from blockstore.codec.scope import matches
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, PermissionDenied, Unavailable
@@ -72,12 +70,6 @@ def follow_space(store: Store, mounted: MountState) -> Callable[[], Awaitable[tu
     async def fetch_usage(timeout: float) -> tuple[int, int | None, int | None]:
         """Return the used bytes, the quota and the headroom. Without a quota, the owner need not count."""
         session = tree.session
-        if not (
-            await session.cluster.supports_level(LEVEL_WITH_SCOPES, timeout)
-            or mounted.access.quota.limit is not None
-            or await fetch_setting(session, QUOTA_SETTING, timeout)
-        ):
-            return 0, None, None
         usage = await session.request(FetchUsage(only_with_quota=True), timeout)
         return usage.n_bytes, usage.quota_bytes, usage.headroom
 

@@ -21,7 +21,7 @@ import trio
 
 from blockstore.api.internal import resources_of
 from blockstore.api.store import Store
-from blockstore.client.access_keys import call_upgraded_node
+from blockstore.client.access_keys import call_any_node
 from blockstore.client.cluster import HEDGE_SECONDS, ClusterSession
 from blockstore.client.scopes import require_whole_store
 from blockstore.codec.credential import Bundle, identity_of, read_bundle
@@ -135,7 +135,6 @@ class ControlPlaneAuthenticator:
         Raises:
             PermissionDenied: The certificate has no role. The message gives the reason.
             Unavailable: The control plane is unreachable.
-            InvalidRequest: All nodes run a release that lacks this request.
         """
         try:
             kind, name = identity_of(certificate)
@@ -148,13 +147,7 @@ class ControlPlaneAuthenticator:
         request = FetchAdmission(
             fingerprint_of(certificate), name, knows_scopes=True, device=device, volume=volume
         )
-        try:
-            admission = await call_upgraded_node(self._cluster, request, REQUEST_SECONDS, HEDGE_SECONDS)
-        except InvalidRequest as error:
-            raise InvalidRequest(
-                "The nodes run a release that cannot verify client certificates for a gateway. Upgrade the "
-                "nodes."
-            ) from error
+        admission = await call_any_node(self._cluster, request, REQUEST_SECONDS, HEDGE_SECONDS)
         if not admission.role:
             raise PermissionDenied(admission.refusal)
         return admission

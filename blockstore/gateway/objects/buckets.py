@@ -39,7 +39,6 @@ from blockstore.errors import (
 from blockstore.gateway.objects.access_keys import FETCH_SECONDS
 from blockstore.gateway.objects.snapshot_indexes import SnapshotIndexes
 from blockstore.gateway.objects.upload_buffer import WriteWindow
-from blockstore.objects.copying import supports_key_mutations
 from blockstore.objects.versions.locks import delete_bucket
 
 T = TypeVar("T")
@@ -200,10 +199,7 @@ class BucketCache:
 
 @asynccontextmanager
 async def _freeze_writes(session: VolumeSession) -> AsyncGenerator[None]:
-    """Freeze writes, and resume them if the block fails. Owners on release 0.1.0 cannot freeze writes."""
-    if not await supports_key_mutations(session, None):
-        yield
-        return
+    """Freeze writes, and resume them if the block fails."""
     token = session.cluster.rng.randbytes(TOKEN_BYTES)
     await session.request(HoldChanges(token, HOLD_SECONDS), None)
     try:

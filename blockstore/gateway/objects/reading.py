@@ -11,7 +11,6 @@ from blockstore.client.cluster import ClusterSession
 from blockstore.client.reads.snapshot_reader import VersionSource
 from blockstore.client.versions import VersionRef, fetch_version_entry, locate_version, no_version, stamp_of
 from blockstore.codec.checksum import crc32c
-from blockstore.codec.feature_level import LEVEL_WITH_VERSIONS
 from blockstore.codec.messages import NULL_ID, Entry, Found
 from blockstore.codec.segments import is_segmented
 from blockstore.codec.versions import Stamp
@@ -190,7 +189,7 @@ def is_listed_as(entry: Entry, version_id: int) -> bool:
 
 async def _may_have_versions(bucket: OpenBucket, ref: VersionRef, at: int) -> bool:
     """Return False if the object is its only version, `null`. For another ID, raise NotFound instead."""
-    if not at and await bucket.session.cluster.supports_level(LEVEL_WITH_VERSIONS, None):
+    if not at:
         return True
     if ref[1] != NULL_ID:
         raise no_version(bucket.session.name, ref)

@@ -32,7 +32,6 @@ from blockstore.gateway.web.urls import WebPath, text_of
 from blockstore.gateway.web.viewer import Viewer
 from blockstore.models.bucket import ObjectInfo, check_bucket_name, crc_of_etag, encode_meta, key_of
 from blockstore.models.object_time import with_time
-from blockstore.objects.copying import supports_key_mutations
 from blockstore.objects.versions.log import fetch_log
 from blockstore.objects.versions.reading import check_not_marker, object_info_of, ref_of
 from blockstore.runtime.http.messages import HttpRequest, HttpResponse
@@ -122,11 +121,9 @@ async def apply_change(bucket: OpenBucket, web_path: WebPath, token: str) -> Obj
     elif (source := change.source) is not None:
         mutation = KeyMutation(key, meta, expected=change.expected, source=source.key)
         await session.request(ChangeKeys((mutation,), ((source.key, source.sequence),)), None)
-    elif await supports_key_mutations(session, None):
+    else:
         mutation = KeyMutation(key, meta, expected=change.expected, source=key, at=change.at)
         await session.request(ChangeKeys((mutation,)), None)
-    else:
-        raise InvalidRequest("Restoring in the web UI requires that no node runs release 0.1.0.")
     return change
 
 

@@ -19,7 +19,7 @@ from blockstore.client.history import fetch_snapshots
 from blockstore.codec.messages import VolumeInfo, VolumeView
 from blockstore.config import OPERATION_SECONDS
 from blockstore.devices.reading import fetch_size
-from blockstore.errors import BlockStoreError, ProtocolViolation
+from blockstore.errors import BlockStoreError
 from blockstore.gateway.objects.buckets import OpenBucket
 from blockstore.gateway.objects.public_access import PublicAccess
 from blockstore.gateway.web.overview_page import BucketList, Overview, OverviewStats
@@ -36,10 +36,7 @@ CONCURRENT_QUERIES: Final = 16
 async def fetch_overview(store: Store, public: PublicAccess) -> Overview:
     """Return the data for the home page. Raise Unavailable if the control plane does not respond."""
     status = await store.status()
-    try:
-        schedules, backups = await store.schedules(), await store.backup_schedules()
-    except ProtocolViolation:  # nodes of an older release have no schedules
-        schedules, backups = [], []
+    schedules, backups = await store.schedules(), await store.backup_schedules()
     live = {node.node for node in status.nodes if node.live}
     served = [volume for volume in status.volumes if volume.owner in live]
     buckets = [volume for volume in status.volumes if volume.kind == "bucket"]

@@ -12,7 +12,6 @@ from blockstore.client.history import alias_snapshot, fetch_snapshots, take_snap
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.client.volume_roles import fetch_role
-from blockstore.codec.feature_level import LEVEL_WITH_SNAPSHOT_NOTES
 from blockstore.codec.messages import RoleState, SnapshotHold, SnapshotRecord, VolumeInfo
 from blockstore.errors import AlreadyExists, NotFound, PreconditionFailed
 from blockstore.mirroring.copying import continuity, snapshots
@@ -62,7 +61,7 @@ async def keep_state(
     if (await take_snapshot(session, name, timeout, exist_ok=True)).sequence != published:
         raise PreconditionFailed("The volume changed while its state was being kept.")
     base = continuity.find_base(published, theirs, await fetch_snapshots(session, timeout))
-    if base is not None and await session.cluster.supports_level(LEVEL_WITH_SNAPSHOT_NOTES, timeout):
+    if base is not None:
         with suppress(AlreadyExists):
             await alias_snapshot(session, base, continuity.base_name(name), timeout)
     await session.request(SnapshotHold(name, True), timeout)

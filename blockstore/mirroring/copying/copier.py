@@ -14,7 +14,6 @@ from functools import partial
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
 from blockstore.client.volume_roles import begin_transfer, fetch_role, publish
-from blockstore.codec.feature_level import LEVEL_WITH_SNAPSHOT_NOTES
 from blockstore.codec.messages import RoleState, SnapshotCreate, SnapshotDelete, SnapshotRecord
 from blockstore.errors import AlreadyExists, Corrupt, NotFound, PreconditionFailed, SnapshotHeld
 from blockstore.mirroring.copying import continuity, snapshots
@@ -98,7 +97,6 @@ class _Cycle:
         self._equal: dict[int, SnapshotRecord] = {}
         """The source's snapshot that equals a state of the mirror, by the sequence of that state."""
         self._delay_seconds = delay_seconds
-        self._has_notes = False  # The mirror has feature level 6.
         self._versioning = PairVersioning(None, None)
 
     async def run(self) -> CycleResult:
@@ -124,13 +122,10 @@ class _Cycle:
             records = snapshots.with_published(
                 await fetch_snapshots(session, REQUEST_SECONDS), role.published
             )
-        self._has_notes = await self._mirror.cluster.supports_level(
-            LEVEL_WITH_SNAPSHOT_NOTES, REQUEST_SECONDS
-        )
         self._versioning = await follow_versioning(session, self._mirror, REQUEST_SECONDS, may_enable=False)
         listing, published = SourceListing(records, role.is_read_only), self._role.published
         await self._follow_snapshots(listing, local)
-        has_new_hold = self._has_notes and has_unconfirmed_hold(records, local, published)
+        has_new_hold = has_unconfirmed_hold(records, local, published)
         await self._copy_snapshots(records, role.published)
         if not role.is_read_only and (has_new_hold or not await self._is_current(records, role.changed)):
             name = snapshots.new_cycle_name(session.cluster.rng)
@@ -177,12 +172,11 @@ class _Cycle:
 
     async def _follow_snapshots(self, listing: SourceListing, local: Sequence[SnapshotRecord] = ()) -> None:
         """Apply the source's holds, deletions and names to the mirror's snapshots."""
-        if self._has_notes:
-            local = local or await fetch_snapshots(self._mirror, REQUEST_SECONDS)
-            renamed = await follow_snapshots(
-                self._source.session, listing, self._mirror, self._role, local, self._delay_seconds
-            )
-            self._published_names = [renamed.get(name, name) for name in self._published_names]
+        local = local or await fetch_snapshots(self._mirror, REQUEST_SECONDS)
+        renamed = await follow_snapshots(
+            self._source.session, listing, self._mirror, self._role, local, self._delay_seconds
+        )
+        self._published_names = [renamed.get(name, name) for name in self._published_names]
 
     async def _is_current(self, records: Sequence[SnapshotRecord], changed: int) -> bool:
         """Return True if the mirror shows one of the copier's snapshots, and no key has changed since."""
@@ -228,7 +222,7 @@ class _Cycle:
         local: Sequence[SnapshotRecord],
     ) -> None:
         """Publish the finished transfer under each of its names."""
-        is_proven = self._has_notes and continuity.is_proven(self._role.published, records, local)
+        is_proven = continuity.is_proven(self._role.published, records, local)
         proven_in = self._role.generation if is_proven else 0
         for record in names:
             name = snapshots.choose_name(record, local)

@@ -8,7 +8,6 @@ from contextlib import suppress
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.feature_level import LEVEL_WITH_SNAPSHOT_NOTES
 from blockstore.codec.messages import (
     REVISIONS_MAX,
     ReviseSnapshots,
@@ -34,7 +33,7 @@ async def follow_snapshots(
     local: Sequence[SnapshotRecord],
     delay_seconds: float | None,
 ) -> dict[str, str]:
-    """Apply the source's holds, deletions and names to a mirror at level 6, if continuity is proven.
+    """Apply the source's holds, deletions and names to a mirror, if continuity is proven.
 
     `role` and `local` are the mirror's. Return the new name of each renamed snapshot by its previous name.
 
@@ -72,12 +71,11 @@ async def record_handover(
     demoted: VolumeSession, role: RoleState, mirror: VolumeSession, timeout: TimeLimit
 ) -> None:
     """Let a volume that was handed over follow the deletions that precede its first cycle as a mirror."""
-    if await demoted.cluster.supports_level(LEVEL_WITH_SNAPSHOT_NOTES, timeout):
-        plan = retention.plan_handover(
-            await fetch_snapshots(demoted, timeout), await fetch_snapshots(mirror, timeout)
-        )
-        with suppress(PreconditionFailed):  # A snapshot without a note is only kept longer.
-            await _revise(demoted, role, plan, timeout, is_handover=True)
+    plan = retention.plan_handover(
+        await fetch_snapshots(demoted, timeout), await fetch_snapshots(mirror, timeout)
+    )
+    with suppress(PreconditionFailed):  # A snapshot without a note is only kept longer.
+        await _revise(demoted, role, plan, timeout, is_handover=True)
 
 
 async def _revise(

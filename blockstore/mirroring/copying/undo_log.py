@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from blockstore.client.session import VolumeSession
 from blockstore.client.volume_roles import write_mirrored
-from blockstore.codec.feature_level import LEVEL_WITH_RM_SNAPSHOTS, LEVEL_WITH_SNAPSHOT_NOTES
 from blockstore.codec.messages import (
     UNDO_LOG,
     UNDO_LOG_END,
@@ -40,22 +39,20 @@ async def copy_undo_log(
     source: Source, snapshots: Sequence[SnapshotRecord], mirror: VolumeSession, base: int, until: int
 ) -> None:
     """Give the transfer to `until` the source's log. `snapshots` are the source's."""
-    has_rm_snapshots = mirror.kind != "block" and any(is_rm_snapshot(each.name) for each in snapshots)
-    if has_rm_snapshots and await mirror.cluster.supports_level(LEVEL_WITH_RM_SNAPSHOTS, REQUEST_SECONDS):
+    if mirror.kind != "block" and any(is_rm_snapshot(each.name) for each in snapshots):
         await _register(mirror)
-    if not await _accepts_log(mirror):
+    if mirror.kind != "bucket":
         return
     if not any(is_undo_snapshot(snapshot.name) for snapshot in snapshots):
         await _merge(None, mirror, 0, until)  # A log is useless without its snapshot.
         return
     await _register(mirror)
-    has_diffs = await source.session.cluster.supports_level(LEVEL_WITH_SNAPSHOT_NOTES, REQUEST_SECONDS)
-    await _merge(source, mirror, base if has_diffs else 0, until)
+    await _merge(source, mirror, base, until)
 
 
 async def revert_undo_log(session: VolumeSession, role: RoleState) -> None:
     """Return the log to its published state during a forced promotion."""
-    if await _accepts_log(session):
+    if session.kind == "bucket":
         await _merge(None, session, role.published, role.until)
 
 
@@ -63,12 +60,6 @@ async def _register(mirror: VolumeSession) -> None:
     """Make sure that the daily job deletes expired snapshots after a promotion."""
     if await control_requests.fetch_expiry_state(mirror, REQUEST_SECONDS) is None:
         await control_requests.register(mirror, REQUEST_SECONDS)
-
-
-async def _accepts_log(session: VolumeSession) -> bool:
-    return session.kind == "bucket" and await session.cluster.supports_level(
-        LEVEL_WITH_SNAPSHOT_NOTES, REQUEST_SECONDS
-    )
 
 
 async def _merge(source: Source | None, mirror: VolumeSession, base: int, until: int) -> None:

@@ -11,7 +11,6 @@ from blockstore.client.timeouts import TimeLimit
 from blockstore.client.versions import fetch_version_entries, fetch_versioning
 from blockstore.client.volume_roles import write_mirrored
 from blockstore.client.volume_settings import change_setting
-from blockstore.codec.feature_level import LEVEL_WITH_VERSIONS
 from blockstore.codec.messages import FIND_VERSIONS_MAX, VERSIONING_SETTING, Entry
 from blockstore.codec.versions import VersioningSetting, decode_stamp, encode_versioning, object_key
 from blockstore.mirroring.copying.plan import Step, split_steps
@@ -46,7 +45,7 @@ async def follow_versioning(
     Only a transfer that has begun may enable versioning. A mirror with the setting can therefore not be
     promoted without force until it has published the versions.
     """
-    if mirror.kind != "bucket" or not await mirror.cluster.supports_level(LEVEL_WITH_VERSIONS, timeout):
+    if mirror.kind != "bucket":
         return PairVersioning(None, None)
     ours, theirs = await fetch_versioning(mirror, timeout), await fetch_versioning(source, timeout)
     setting = choose_setting(mirror.name, theirs, ours)
@@ -57,16 +56,6 @@ async def follow_versioning(
         )
         ours = await fetch_versioning(mirror, timeout)
     return PairVersioning(theirs, ours)
-
-
-async def fetch_omits_versions(first: VolumeSession, second: VolumeSession, timeout: TimeLimit) -> bool:
-    """Return True if one volume of a pair has versions that the other's release cannot store."""
-    for session, other in ((first, second), (second, first)):
-        if session.kind == "bucket" and not await session.cluster.supports_level(
-            LEVEL_WITH_VERSIONS, timeout
-        ):
-            return await fetch_versioning(other, timeout) is not None
-    return False
 
 
 async def move_versions(mirror: VolumeSession, until: int, steps: Sequence[Step], timeout: TimeLimit) -> int:

@@ -59,12 +59,6 @@ def describe_lost_peer(record: MirrorView) -> MirrorFinding:
     )
 
 
-def describe_omitted_versions(record: MirrorView) -> MirrorFinding:
-    """Return the finding for a versioned bucket whose other site runs a release without versions."""
-    message = f"Only the current objects of {record.name} are mirrored, without versions or locks."
-    return MirrorFinding("versions", record.name, message, "Upgrade both sites to release 0.4.0 or later.")
-
-
 def check_copy(record: MirrorView, local: RoleState) -> Iterator[MirrorFinding]:
     """Yield a finding if the mirror has no state that could be promoted."""
     if not pair.is_complete(local):

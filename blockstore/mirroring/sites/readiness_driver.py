@@ -15,7 +15,6 @@ from blockstore.codec.wire.role_messages import MIRROR
 from blockstore.errors import BlockStoreError
 from blockstore.mirroring import site_requests
 from blockstore.mirroring.copying import snapshots
-from blockstore.mirroring.copying.versions_driver import fetch_omits_versions
 from blockstore.mirroring.sites import readiness
 from blockstore.mirroring.sites.pairing_driver import SitePairer
 from blockstore.mirroring.sites.results import MirrorFinding
@@ -102,8 +101,6 @@ class ReadinessProbe:
         peer = await fetch_role(remote, timeout)
         lag = await self._fetch_lag(record, session, local, peer)
         self.findings += readiness.check_pair(record, local, peer, peer_record, lag)
-        if await fetch_omits_versions(session, remote, timeout):
-            self.findings.append(readiness.describe_omitted_versions(record))
         if MIRROR in (local.role, peer.role) and local.lineage == peer.lineage:
             ours, theirs = await fetch_side(session, timeout), await fetch_side(remote, timeout)
             differing = settings.find_differing(ours, theirs)

@@ -20,7 +20,6 @@ from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.client.volume_roles import fetch_role
 from blockstore.codec.credential import Bundle, parse_bundle
-from blockstore.codec.feature_level import LEVEL_WITH_HANDOVERS, LEVEL_WITH_MIRRORS
 from blockstore.codec.messages import (
     CreateVolume,
     FetchAdmission,
@@ -86,11 +85,6 @@ async def check_peer(
     async def check(peer: ClusterSession) -> str | None:
         if peer.cluster_id == cluster.cluster_id:
             raise InvalidRequest(f"{address} belongs to this cluster. A peer must be another cluster.")
-        if not await peer.supports_level(LEVEL_WITH_MIRRORS, timeout):
-            raise InvalidRequest(
-                f"A node of peer {name!r} runs an older release that does not support mirroring. Upgrade "
-                "all its nodes first."
-            )
         if not credential:
             return None
         return await _fetch_credential_role(peer, parse_bundle(credential, f"of peer {name}"), timeout)
@@ -253,7 +247,7 @@ async def promote(
     if force:
         is_unpaired = record is None  # Then the volume must not start a generation that deposes its peer.
         may_resume = is_unpaired and pair.may_resume(role)
-        if may_resume and await session.cluster.supports_level(LEVEL_WITH_HANDOVERS, timeout):
+        if may_resume:
             await pair_driver.cancel_demotion(session, timeout)
         else:
             await pair_driver.force_promote(session, timeout, detach=is_unpaired)

@@ -15,7 +15,6 @@ from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.client.versions import fetch_versioning
 from blockstore.client.volume_roles import fetch_role
-from blockstore.codec.feature_level import LEVEL_WITH_HANDOVERS
 from blockstore.codec.messages import ChangeKeys, KeyMutation, ListKeys, MirrorView, RoleState
 from blockstore.codec.wire.role_messages import MIRROR, NO_ROLE
 from blockstore.config import OPERATION_SECONDS
@@ -155,7 +154,6 @@ async def cancel_demotion(
     local = await fetch_role(local_session, timeout)
     if not pair.is_promoted(local_session.name, local):
         pair.check_cancelable(local_session.name, local, is_peer_promoted=is_peer_promoted)
-        await local_session.cluster.require_level(LEVEL_WITH_HANDOVERS, "canceling a demotion", timeout)
         await volume_roles.resume(local_session, local.published, timeout)
 
 

@@ -1,7 +1,4 @@
-"""Registering a mirror at its source, and accepting the source's handover. `partner.py` has the rules.
-
-A source below feature level 6 stores no partner.
-"""
+"""Registering a mirror at its source, and accepting the source's handover. `partner.py` has the rules."""
 
 from __future__ import annotations
 
@@ -9,7 +6,6 @@ from blockstore.client import volume_roles
 from blockstore.client.cluster import ClusterSession
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.feature_level import LEVEL_WITH_HANDOVERS
 from blockstore.codec.messages import RoleState
 from blockstore.codec.wire.role_messages import MIRROR
 from blockstore.mirroring import control_requests as mirror_control
@@ -40,7 +36,7 @@ async def register(
     own_id = await _fetch_id(local, timeout)
     if not replaces:
         partner.check_registered(local.name, own_id, peer)
-    if peer.partner != own_id and await peer_session.cluster.supports_level(LEVEL_WITH_HANDOVERS, timeout):
+    if peer.partner != own_id:
         await volume_roles.adopt(peer_session, peer.lineage, own_id, timeout, replaces=replaces)
 
 
@@ -48,8 +44,7 @@ async def accept_handover(
     peer_session: VolumeSession, peer: RoleState, local: VolumeSession, timeout: TimeLimit
 ) -> None:
     """Make the peer's demotion final, or raise `PreconditionFailed` if it was canceled or taken."""
-    if await peer_session.cluster.supports_level(LEVEL_WITH_HANDOVERS, timeout):
-        await volume_roles.hand_over(peer_session, peer, await _fetch_id(local, timeout), timeout)
+    await volume_roles.hand_over(peer_session, peer, await _fetch_id(local, timeout), timeout)
 
 
 async def _fetch_id(session: VolumeSession, timeout: TimeLimit) -> str:

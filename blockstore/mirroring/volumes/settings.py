@@ -12,7 +12,6 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from blockstore.codec.access_blocks import is_forbidden_by
 from blockstore.codec.messages import (
     ACCESS_SETTINGS,
     EXPIRY_SETTING,
@@ -102,22 +101,6 @@ def _rank(setting: MirroredSetting) -> int:
     if setting.name in ACCESS_SETTINGS and setting.value is not None and not setting.is_disabled:
         return 2
     return 1 if setting.name in RESTRICTING_SETTINGS else 0
-
-
-def has_restrictions(side: SideSettings) -> bool:
-    """Return True if a setting forbids a public policy or ACL."""
-    return any(
-        is_forbidden_by(access, name, value.decode(errors="replace"))
-        for name in RESTRICTING_SETTINGS
-        if (value := side.values[name].value) is not None
-        for access in ACCESS_SETTINGS
-    )
-
-
-def without_restrictions(side: SideSettings) -> SideSettings:
-    """Return the settings as a site below feature level 7 sees them."""
-    unset = {name: MirroredSetting(name) for name in RESTRICTING_SETTINGS}
-    return SideSettings({**side.values, **unset}, side.base, side.revision)
 
 
 def _begin_generation(

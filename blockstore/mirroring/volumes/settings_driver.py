@@ -7,25 +7,20 @@ comparison writes nothing and wakes no hibernating volume.
 from __future__ import annotations
 
 import hashlib
-from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import replace
 
-from blockstore.client.bucket_settings import fetch_bucket_settings
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
-from blockstore.client.timeouts import TimeLimit, seconds
+from blockstore.client.timeouts import TimeLimit
 from blockstore.client.volume_roles import fetch_role
 from blockstore.client.volume_settings import SETTINGS_BY_KIND, change_setting, fetch_setting
-from blockstore.codec.feature_level import LEVEL_WITH_ACCESS_BLOCKS, LEVEL_WITH_SITES
 from blockstore.codec.messages import (
     EXPIRY_SETTING,
     ChangeMirrorSettings,
     FetchMirrorSettings,
-    ListSchedules,
     MirroredSetting,
-    MirrorSettings,
     RoleState,
     SettingsBase,
 )
@@ -33,12 +28,10 @@ from blockstore.codec.mirrored_settings import (
     MIRRORED_SETTINGS,
     SCHEDULE_SETTING,
     digest_setting,
-    join_schedule,
 )
 from blockstore.codec.wire.role_messages import MIRROR
 from blockstore.errors import InvalidRequest, PreconditionFailed, in_use
 from blockstore.expiry.control_requests import fetch_expiry_state
-from blockstore.ids import VolumeId
 from blockstore.mirroring import site_requests
 from blockstore.mirroring.volumes import settings
 from blockstore.mirroring.volumes.settings import SettingsStep, SideSettings
@@ -56,27 +49,14 @@ async def sync_settings(
         role: The local role in that cycle.
         resets: Also replace the settings that were made here, and raise an error if one cannot be stored.
     """
-    if resets:
-        await local.cluster.require_level(LEVEL_WITH_SITES, "mirrored settings", timeout)
-    if not await local.cluster.supports_level(LEVEL_WITH_SITES, timeout):
-        return
     if role.role == MIRROR:
         await _follow(peer, local, role, timeout, resets=resets)
-    elif not await peer.cluster.supports_level(LEVEL_WITH_SITES, timeout):  # Such a mirror stores no base.
-        ours = await fetch_side(local, timeout)
-        base = settings.note_equal(ours, await fetch_side(peer, timeout), role.lineage)
-        if base != ours.base:
-            with suppress(PreconditionFailed):
-                await _store(local, ours, base, None, timeout)
 
 
 async def fetch_side(session: VolumeSession, timeout: TimeLimit) -> SideSettings:
     """Fetch a volume's base, and then its settings."""
     volume = session.volume or (await session.fetch_view(timeout)).volume
-    if await session.cluster.supports_level(LEVEL_WITH_SITES, timeout):
-        stored = await site_requests.send(session.cluster, FetchMirrorSettings(volume), timeout)
-    else:
-        stored = await _fetch_at_level_5(session, volume, timeout)
+    stored = await site_requests.send(session.cluster, FetchMirrorSettings(volume), timeout)
     values = {name: MirroredSetting(name) for name in MIRRORED_SETTINGS}
     values |= {setting.name: setting for setting in stored.settings if setting.name in values}
     for name in SETTINGS_BY_KIND.get(session.kind, ()):
@@ -95,7 +75,6 @@ async def _follow(
     for _ in range(STEPS_MAX):
         # The base is read first, so that its revision fences a copier that has older values of the source.
         ours, theirs = await fetch_side(local, timeout), await fetch_side(peer, timeout)
-        theirs = await _limit_to_level(local, theirs, timeout, resets=resets)
         if not resets and await _would_prune_own_snapshots(local, ours, theirs, timeout):
             skipped.add(SCHEDULE_SETTING)
         step = settings.next_step(ours, theirs, role, skipped, resets=resets)
@@ -115,19 +94,6 @@ async def _follow(
         if step.setting is None:
             return
     raise in_use(f"Other clients kept changing the settings of {local.name!r}.")
-
-
-async def _limit_to_level(
-    local: VolumeSession, theirs: SideSettings, timeout: TimeLimit, *, resets: bool
-) -> SideSettings:
-    """Omit the settings whose names the local nodes would refuse, even in a base."""
-    if resets and settings.has_restrictions(theirs):
-        feature = f"the public access block or ownership controls of {local.name!r}"
-        await local.cluster.require_level(LEVEL_WITH_ACCESS_BLOCKS, feature, timeout)
-    limited = settings.without_restrictions(theirs)
-    if limited == theirs or await local.cluster.supports_level(LEVEL_WITH_ACCESS_BLOCKS, timeout):
-        return theirs
-    return limited
 
 
 async def _would_prune_own_snapshots(
@@ -165,19 +131,3 @@ async def _store(
     expected = digest_setting(ours.values[setting.name]) if setting else b""
     message = ChangeMirrorSettings(volume, ours.revision, base, cluster.next_request(), setting, expected)
     await site_requests.send(cluster, message, timeout)
-
-
-async def _fetch_at_level_5(session: VolumeSession, volume: VolumeId, timeout: TimeLimit) -> MirrorSettings:
-    cluster, values = session.cluster, []
-    if session.kind == "bucket":
-        response = await fetch_bucket_settings(cluster, session.name, volume, timeout)
-        values = [
-            MirroredSetting(view.name, view.value.encode(), view.is_disabled) for view in response.settings
-        ]
-    listing = await cluster.control(ListSchedules(), cluster.caller.now() + seconds(timeout))
-    values += [
-        join_schedule(view.keep, view.zone, view.minute)
-        for view in listing.schedules
-        if view.volume == volume
-    ]
-    return MirrorSettings(SettingsBase(), 0, tuple(values))

@@ -4,8 +4,6 @@ This module is pure. A server's pulses travel in the stream of its responses, so
 add up to the time for which the server held the call. All other time in which bytes arrived was spent in
 transit, and counts as progress. A call that a server holds forever thus expires however busy its connection
 is.
-
-Older servers send no pulses. Their responses count only for the calls that no later one has overtaken.
 """
 
 from __future__ import annotations
@@ -26,12 +24,11 @@ PendingCall = tuple[OnResponse, CallDeadline, bytes, int]
 class CallTable:
     """The calls of one connection. The transport adds and removes `pending` ones directly, for speed."""
 
-    __slots__ = ("has_pulses", "last_answered_id", "last_id", "pending")
+    __slots__ = ("last_answered_id", "last_id", "pending")
 
     def __init__(self) -> None:
         self.pending: dict[int, PendingCall] = {}
         self.last_id = self.last_answered_id = 0
-        self.has_pulses = False
 
     def next_id(self) -> int:
         """Return an unused 32-bit call ID, skipping the reserved 0 and IDs still pending after a wrap."""
@@ -43,7 +40,6 @@ class CallTable:
                 return call_id
 
     def on_pulse(self, pulse: Pulse, now: float) -> None:
-        self.has_pulses = True
         advancing = set(pulse.advancing)
         for call_id, attempt in self._attempts():
             attempt.is_delivered = _has_reached(pulse.last_call_id, call_id)
@@ -61,7 +57,7 @@ class CallTable:
                 attempt.on_moved(sent_at)
             if call_id == arriving_id:
                 attempt.on_moved(heard_at)
-            elif not attempt.is_overtaken or (self.has_pulses and attempt.hold_seconds):
+            elif not attempt.is_overtaken or attempt.hold_seconds:
                 attempt.on_moved(heard_at - attempt.held_seconds)
             attempt.on_heard(now if attempt.is_only_route else heard_at)
 
@@ -73,7 +69,6 @@ class CallTable:
     def take_all(self) -> list[OnResponse]:
         """Remove all calls because the connection has ended, and return their callbacks."""
         pending, self.pending = self.pending, {}
-        self.has_pulses = False
         return [call[0] for call in pending.values()]
 
     def next_expiry(self) -> float:

@@ -23,8 +23,6 @@ TOKEN_BYTES = 16
 SECONDS_MAX = 3.0
 REQUEST = b"?"
 """What a checker sends. No other protocol on a node's ports starts with this byte."""
-SILENCE_SECONDS = 1.0
-"""The wait after which a silent peer gets the token. Checkers before release 0.4.0 send nothing."""
 
 
 @asynccontextmanager
@@ -37,9 +35,8 @@ async def serve_token(host: str, ports: Sequence[int], token: bytes) -> AsyncGen
     async def serve(stream: trio.SocketStream) -> None:
         with trio.move_on_after(SECONDS_MAX):
             try:
-                with trio.move_on_after(SILENCE_SECONDS):
-                    if await stream.receive_some(1) != REQUEST:
-                        return
+                if await stream.receive_some(1) != REQUEST:
+                    return
                 await stream.send_all(token)
                 await stream.send_eof()
                 await stream.receive_some(1)

@@ -14,18 +14,12 @@ from __future__ import annotations
 
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.feature_level import LEVEL_WITH_SEQUENCE_SKIPS
-from blockstore.codec.messages import RAISE, ListKeys, SkipSequences
-from blockstore.errors import InvalidRequest
+from blockstore.codec.messages import RAISE, SkipSequences
 from blockstore.models.tree import (
     HAS_WATERMARK,
-    RANGE_NUMBERS,
     TREE_KEY,
     WATERMARK,
     decode_watermark,
-    directory_prefix,
-    inode_key,
-    span_prefix,
 )
 from blockstore.models.tree_rules import TreeTransaction
 from blockstore.trees.storage import commit
@@ -33,21 +27,10 @@ from blockstore.trees.storage import commit
 UNTRACKED_RANGES = 1 << 32
 """More journal records than any volume of a release before 0.3.0 is expected to have."""
 
-EMPTY_COMMITS_MAX = 20_000
-"""Below feature level 5, only commits advance the sequence. This many take up to a minute."""
-
 
 async def claim_range(session: VolumeSession, timeout: TimeLimit, highest_used: int = 0) -> int:
-    """Return the index of a range that no file of the tree has ever used, and that is above `highest_used`.
-
-    Raises:
-        InvalidRequest: The sequence is far behind, and cannot skip until all nodes are upgraded.
-    """
+    """Return the index of a range that no file of the tree has ever used, above `highest_used`."""
     watermark = await fetch_watermark(session, timeout)
-    if watermark is None and not await session.cluster.supports_level(LEVEL_WITH_SEQUENCE_SKIPS, timeout):
-        while await _has_keys(session, index := await _commit_above(session, highest_used, timeout), timeout):
-            pass
-        return index
     floor = max(highest_used, UNTRACKED_RANGES if watermark is None else watermark)
     index = await _commit_above(session, floor, timeout)
     await _raise_watermark(session, HAS_WATERMARK + index, timeout)
@@ -62,14 +45,7 @@ async def fetch_watermark(session: VolumeSession, timeout: TimeLimit) -> int | N
 async def _commit_above(session: VolumeSession, floor: int, timeout: TimeLimit) -> int:
     """Commit a change without effect whose sequence is above `floor`, and return that sequence."""
     while (sequence := await _raise_watermark(session, 0, timeout)) <= floor:
-        if await session.cluster.supports_level(LEVEL_WITH_SEQUENCE_SKIPS, timeout):
-            await session.request(SkipSequences(floor), timeout)
-        elif floor - sequence > EMPTY_COMMITS_MAX:
-            raise InvalidRequest(
-                f"File tree {session.name!r} cannot hold files restored from this backup until all nodes "
-                "run release 0.3.0 or later, because inode numbers could collide. Finish the upgrade, or "
-                "restore the files to a local directory."
-            )
+        await session.request(SkipSequences(floor), timeout)
     return sequence
 
 
@@ -78,16 +54,3 @@ async def _raise_watermark(session: VolumeSession, value: int, timeout: TimeLimi
     change = TreeTransaction()
     change.take(TREE_KEY, TREE_KEY, ((WATERMARK, RAISE, value),))
     return await commit(session, change, timeout)
-
-
-async def _has_keys(session: VolumeSession, index: int, timeout: TimeLimit) -> bool:
-    """Return True if a directory, a large file or a hard link has a number of this range.
-
-    Small files have no key that begins with their number, so False is no proof.
-    """
-    for to_key in (span_prefix, directory_prefix, inode_key):
-        op = ListKeys(limit=1, start=to_key(index * RANGE_NUMBERS), end=to_key((index + 1) * RANGE_NUMBERS))
-        page = await session.fetch_page(op, timeout)
-        if page.entries or page.more:
-            return True
-    return False

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from blockstore.chunk.writer import ChunkWriter
-from blockstore.codec.feature_level import LEVEL_WITH_JOURNAL_FLOORS
 from blockstore.codec.files.control_record import JournalFloorRecord, Transaction
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import Views, floor_key, volume_key
@@ -59,8 +58,6 @@ def plan_floors(views: Views, floors: Sequence[JournalFloorRecord], request: Req
 
     It changes no volume's record, so it never makes an owner's switch of chunks conflict.
     """
-    if views.common_level() < LEVEL_WITH_JOURNAL_FLOORS:
-        return None
     builder = TransactionBuilder(views)
     for floor in floors:
         volume = floor.chunk.volume

@@ -14,7 +14,6 @@ import msgspec
 import trio
 
 from blockstore.backoff import backoff_delay
-from blockstore.codec.feature_level import LEVEL_WITH_KNOWN_LENGTHS
 from blockstore.codec.files.control_record import VolumeRecord
 from blockstore.codec.messages import (
     Fence,
@@ -110,7 +109,6 @@ async def fence_journal(
         unsealed,
         views.node_of_disk,
         lambda disk: world.is_embedded or wait.is_loss_accepted or _is_lost(world, disk),
-        has_old_nodes=views.common_level() < LEVEL_WITH_KNOWN_LENGTHS,
     )
     placements = {chunk: Placement(1, len(entry.disks) - 1, entry.disks) for chunk, entry in unsealed.items()}
     n_retries = 0

@@ -169,8 +169,6 @@ STEPS: Final[dict[str, Callable[[RoleState, RoleRecord, int], RoleState]]] = {
     "hand-over": _hand_over,
     "resume": _resume,
 }
-HANDOVER_STEPS: Final = ("adopt", "hand-over", "resume")
-"""The steps that need feature level 6."""
 
 
 def may_be_mirrored(state: RoleState, sequence: int) -> bool:

@@ -74,12 +74,8 @@ class JournalTails(FenceResponses):
         unsealed: Mapping[ChunkId, UnsealedChunk],
         node_of_disk: Callable[[DiskId], NodeId],
         is_given_up: Callable[[DiskId], bool] = lambda disk: False,
-        *,
-        has_old_nodes: bool = False,
     ) -> None:
-        """Start fencing. With `has_old_nodes`, some nodes can neither report known lengths nor copy tails."""
         super().__init__(unsealed, node_of_disk, is_given_up)
-        self._has_old_nodes = has_old_nodes
         self._checks = {chunk: _TailChecks() for chunk in unsealed}
         self._accepted: dict[ChunkId, Shortfall] = {}
 
@@ -126,17 +122,12 @@ class JournalTails(FenceResponses):
     def _candidates(self, chunk: ChunkId) -> list[FragmentState]:
         """Return the credible responses of the members that have not failed to read their fragment."""
         unreadable = self._checks[chunk].unreadable
-        readable = [state for state in self._credible(chunk) if state.disk not in unreadable]
-        if unreadable and self._has_old_nodes:  # They do not report how much was acknowledged.
-            return [state for state in readable if not state.doubtful]
-        return readable
+        return [state for state in self._credible(chunk) if state.disk not in unreadable]
 
     def _is_conclusive(self, chunk: ChunkId) -> bool:
         """Return True if the chosen length covers all acknowledged data even if one disk is damaged."""
         candidates = self._candidates(chunk)
         if any(state.sealed or state.is_known for state in candidates):
-            return True
-        if self._has_old_nodes and not all(state.doubtful for state in candidates):
             return True
         return bool(candidates) and len(self._reported[chunk]) >= self._n_wanted(chunk)
 
@@ -211,7 +202,7 @@ class JournalTails(FenceResponses):
                 continue
             if checks.verified.isdisjoint(sources):
                 return VerifyTail(chunk, sources[0], self._unsealed[chunk].floor, end)
-            if not self._has_old_nodes and len(checks.refused_copy) < COPY_FAILURES_MAX:
+            if len(checks.refused_copy) < COPY_FAILURES_MAX:
                 for copy in self._plan_copies(chunk, end, sources, find_spare_disks(sources)):
                     return copy
         return None

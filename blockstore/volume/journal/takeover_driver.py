@@ -14,7 +14,6 @@ import msgspec
 import trio
 
 from blockstore.chunk.reader_driver import ChunkReader
-from blockstore.codec.feature_level import LEVEL_WITH_KNOWN_LENGTHS
 from blockstore.codec.files.control_record import AuditRecord, JournalChunk, VolumeRecord
 from blockstore.codec.files.manifest_slices import decode_manifest_sliced
 from blockstore.codec.files.run_file import CheckpointRoot, IndexReader, RunInfo, decode_root
@@ -150,8 +149,7 @@ async def _commit_tails(
 ) -> None:
     """Commit the sealed journal list, the members that may contradict it, and any accepted loss."""
     views = world.control.views
-    has_level = views.common_level() >= LEVEL_WITH_KNOWN_LENGTHS
-    added = tuple(seal for seal in tails.unconfirmed_seals() if has_level and views.disk(seal.disk))
+    added = tuple(seal for seal in tails.unconfirmed_seals() if views.disk(seal.disk))
     await _commit_journal(world, control_record, journal, tails.accepted_losses, credential, added)
 
 

@@ -350,7 +350,6 @@ class VersionedMap:
         end: bytes,
         limit: int,
         *,
-        exact: bool = True,
         by_sequence: bool = False,
     ) -> tuple[list[VersionChange], bytes]:
         """Return up to `limit` keys in [start, end) that may differ between two sequences (0 for now).
@@ -358,16 +357,13 @@ class VersionedMap:
         The second result is the `start` of the next page, which is empty at the end. The page is bounded as
         in `page`.
 
-        A key is omitted only if `are_identical` holds, as it does after a restore. Without `exact`, the rule
-        of feature levels below 5 applies. With `by_sequence`, it must also be the same version. Run blocks
-        that hold no recent version are not read.
+        A key is omitted only if `are_identical` holds, as it does after a restore. With `by_sequence`, it
+        must also be the same version. Run blocks that hold no recent version are not read.
 
         Raises:
             BlocksMissing: Fetch the blocks and call again.
         """
-        is_unchanged = are_identical if exact else have_equal_checksums
-        if by_sequence:
-            is_unchanged = _is_same_version
+        is_unchanged = _is_same_version if by_sequence else are_identical
         changes: list[VersionChange] = []
         if since == until:
             return changes, b""

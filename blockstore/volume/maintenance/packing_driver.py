@@ -18,7 +18,6 @@ from msgspec.structs import replace
 
 from blockstore.chunk.client import DataWriter
 from blockstore.codec.checksum import crc32c
-from blockstore.codec.feature_level import LEVEL_WITH_PARTIAL_MOVES
 from blockstore.codec.files.run_file import StoredVersion
 from blockstore.codec.messages import Extent
 from blockstore.config import APPEND_BYTES_MAX
@@ -220,8 +219,6 @@ class ValuePacker:
         Foreign chunks are never included, because flattening requires that no move reintroduces them.
         """
         if item.version.size <= APPEND_BYTES_MAX:
-            return frozenset()
-        if self._services.control.views.common_level() < LEVEL_WITH_PARTIAL_MOVES:
             return frozenset()
         chunks = {extent.chunk for extent in item.version.extents if extent.chunk not in emptied}
         return frozenset(chunk for chunk in chunks if chunk.volume == self._state.volume)

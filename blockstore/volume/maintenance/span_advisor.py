@@ -54,14 +54,13 @@ class SpanAdvisor:
         return self._anchored[1]
 
     def stats(self) -> dict[str, int | str]:
-        """Return the advice for writers. Those of release 0.5 know only `merges_early`."""
+        """Return the advice for writers."""
         if self._context.record.kind == "bucket":
-            return {"merges_early": 0}
-        advice, state = self.advise(), self._state
+            return {}
+        advice = self.advise()
         stats: dict[str, int | str] = {"span_advice": advice.value}
         snapshot = self._find_lasting_snapshot(advice)
         if advice is not SpanAdvice.USUAL and self._context.record.kind == "tree":
             epoch, number = self._find_anchored_chunk()
             stats |= {"lasting_snapshot": snapshot, "anchored_epoch": epoch, "anchored_chunk": number}
-        is_shared = snapshot or state.anchors or state.chunks.foreign
-        return stats | {"merges_early": int(advice is SpanAdvice.MERGE and not is_shared)}
+        return stats

@@ -16,7 +16,6 @@ from typing import TypeVar
 
 import trio
 
-from blockstore.codec.feature_level import LEVEL_WITH_OWNER_MERGES
 from blockstore.errors import BlockStoreError
 from blockstore.ids import ChunkId
 from blockstore.models import block
@@ -83,7 +82,6 @@ class OwnerSpanMerger:
             self._context.record.kind == block.KIND
             and keys.n_live - keys.usage.n_bytes // block.SPAN_BYTES > DISCARDED_MIN  # About the blocks.
             and not (self._state.role.published or self._services.is_read_only)
-            and self._services.control.views.common_level() >= LEVEL_WITH_OWNER_MERGES
         )
 
     def find_gain(self, chunk: ChunkId) -> int:

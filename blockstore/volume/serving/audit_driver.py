@@ -11,7 +11,6 @@ from collections import deque
 
 import trio
 
-from blockstore.codec.feature_level import LEVEL_WITH_AUDIT
 from blockstore.codec.files.control_record import AuditMarkRecord
 from blockstore.codec.files.journal_record import AuditStamp, SnapshotDeleteRecord
 from blockstore.codec.files.run_file import Result
@@ -69,8 +68,6 @@ class VolumeAuditor:
             logs_deletes or is_restore or audit.is_snapshot_removal(op) or audit.find_fenced_host(op, kind)
         ):
             return None
-        if views.common_level() < LEVEL_WITH_AUDIT:
-            return None
         if len(self._state.audit_outbox) >= WAITING_MAX:
             raise Busy("too many audit events are waiting for the control plane")
         return AuditStamp(
@@ -80,12 +77,9 @@ class VolumeAuditor:
 
     async def expire_snapshot(self, record: SnapshotDeleteRecord) -> None:
         """Delete a snapshot that the volume's schedule no longer retains, and publish the event."""
-        if self._services.control.views.common_level() >= LEVEL_WITH_AUDIT:
-            stamp = AuditStamp(self._services.clock.wall(), self._services.me, is_scheduled=True)
-            await self._applied(record.request, audit.with_stamp(record, stamp))
-            self._wake()
-        else:
-            await self._applied(record.request, record)
+        stamp = AuditStamp(self._services.clock.wall(), self._services.me, is_scheduled=True)
+        await self._applied(record.request, audit.with_stamp(record, stamp))
+        self._wake()
 
     def after_publishing(self, on_result: OnResult) -> OnResult:
         """Return a callback that delays a successful result until all earlier events are stored."""

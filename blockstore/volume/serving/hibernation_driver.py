@@ -14,7 +14,6 @@ from itertools import chain, islice
 
 import trio
 
-from blockstore.codec.feature_level import LEVEL_WITH_REBALANCING_STATUS, LEVEL_WITH_RETENTION
 from blockstore.codec.messages import RepairFacts, SpaceReport
 from blockstore.control.health.report_limits import REPORTED_VOLUMES_MAX
 from blockstore.errors import Busy
@@ -322,10 +321,7 @@ class HibernationManager:
         """
         reports = [report for _, report in self._reports()]
         repairs = tuple(report.repairs for report in reports if report.repairs is not None)
-        if (
-            any(report.can_rebalance for report in reports)
-            and self._services.control.views.common_level() >= LEVEL_WITH_REBALANCING_STATUS
-        ):
+        if any(report.can_rebalance for report in reports):
             return (*repairs, RepairFacts(VolumeId(0), 0, 0, 0, 0, can_rebalance=True))
         return repairs
 
@@ -359,8 +355,6 @@ class HibernationManager:
         services = self._services
         basics = survey.totals(), survey.n_measured, file_system_bytes, services.space.is_slowed
         limits = self._limit_tally.update(services.control.views, survey)
-        if services.control.views.common_level() < LEVEL_WITH_RETENTION:
-            return SpaceReport(*basics)
         flatten_waits = tuple(islice(services.flatten_queue.missing_bytes.items(), REPORTED_VOLUMES_MAX))
         return SpaceReport(*basics, self.retention.advice, without_inodes, flatten_waits, limits)
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from bisect import bisect_left
 
-from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_EXACT_DIFFS
 from blockstore.codec.files.run_file import StoredVersion
 from blockstore.codec.messages import (
     FIRST_VISIBLE_KEY,
@@ -33,13 +32,8 @@ VERSION_BYTES = 640
 """Encoded size of a version without its metadata. Most of it is two snapshots with their names."""
 
 
-def list_changes(
-    op: ListChanges, state: VolumeState, level: int = LEVEL, *, is_device: bool = False
-) -> ChangePage:
+def list_changes(op: ListChanges, state: VolumeState, *, is_device: bool = False) -> ChangePage:
     """Return a page of changed keys, excluding hidden ones unless a copier requests them.
-
-    The page is exact only at a feature `level` whose restore record is also exact. Otherwise a rollback would
-    see keys that its records skip, and would never finish.
 
     Raises:
         InvalidRequest: The limit is invalid.
@@ -48,18 +42,15 @@ def list_changes(
     check_limit(op.limit)
     check_retained(op.since, state)
     check_retained(op.until, state)
-    exact = level >= LEVEL_WITH_EXACT_DIFFS
     start = max(op.start, VERSION_KEYS if op.with_versions else FIRST_VISIBLE_KEY)
     if op.by_sequence and op.end == UNDO_LOG_END:
         start = max(op.start, UNDO_LOG)
-    changes, rest = state.map.changes(
-        op.since, op.until, start, op.end, op.limit, exact=exact, by_sequence=op.by_sequence
-    )
+    changes, rest = state.map.changes(op.since, op.until, start, op.end, op.limit, by_sequence=op.by_sequence)
     if is_device and not (op.since and op.until) and start < rest[:BASE_KEY_BYTES] < rest:
         # A merge before the next page would move the span's changes to its base, which sorts first.
         rest = rest[:BASE_KEY_BYTES]
         changes = [change for change in changes if change[0] < rest]
-    return ChangePage(tuple(_key_change(*change) for change in changes), rest, exact)
+    return ChangePage(tuple(_key_change(*change) for change in changes), rest, exact=True)
 
 
 def _key_change(key: bytes, old: StoredVersion | None, new: StoredVersion | None) -> KeyChange:

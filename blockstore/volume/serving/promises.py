@@ -20,8 +20,7 @@ MARGIN_SECONDS = 0.001
 class PromiseTimer:
     """Decides whether a change must be preceded by a new promise.
 
-    `find_time()` returns a Unix time that is not too early, `UNKNOWN_TIME` if there is none, or `NO_PROMISE`
-    if the volume keeps no marks yet.
+    `find_time()` returns a Unix time that is not too early, or `UNKNOWN_TIME` if there is none.
     """
 
     def __init__(self, find_time: Callable[[], float]) -> None:
@@ -35,11 +34,9 @@ class PromiseTimer:
         if now < self._due_now and wall < self._due_wall:
             return NO_PROMISE
         until = time = self._find_time()
-        if time not in (NO_PROMISE, UNKNOWN_TIME):
+        if time != UNKNOWN_TIME:
             until = ((time + MARGIN_SECONDS) // DAY_SECONDS + 1) * DAY_SECONDS - MARGIN_SECONDS
             self._due_now, self._due_wall = now + until - time, wall + until - time
-        elif self._until != NO_PROMISE:
-            until = UNKNOWN_TIME  # The last promise must be withdrawn.
         if until == self._until:
             return NO_PROMISE
         self._until = until

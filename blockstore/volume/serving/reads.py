@@ -134,8 +134,7 @@ class ReadHandler:
             case SnapshotList():
                 call.respond(SnapshotRecords(tuple(self._state.snapshots.values())))
             case ListChanges():
-                level = self._services.control.views.common_level()
-                call.respond(list_changes(op, self._state, level, is_device=self._record.kind == "block"))
+                call.respond(list_changes(op, self._state, is_device=self._record.kind == "block"))
             case KeyHistory():
                 call.respond(key_history(op, self._state))
             case Watch():

@@ -12,18 +12,6 @@ from typing import assert_never
 from msgspec.structs import replace
 
 from blockstore.codec.checksum import crc32c
-from blockstore.codec.feature_level import (
-    LEVEL,
-    LEVEL_WITH_EXACT_DIFFS,
-    LEVEL_WITH_HANDOVERS,
-    LEVEL_WITH_KEY_MUTATIONS,
-    LEVEL_WITH_SEGMENTS,
-    LEVEL_WITH_SEQUENCE_SKIPS,
-    LEVEL_WITH_SNAPSHOT_NOTES,
-    LEVEL_WITH_UPLOADS,
-    LEVEL_WITH_VERSIONS,
-    LEVEL_WITH_VOLUME_ROLES,
-)
 from blockstore.codec.files.journal_record import (
     BatchRecord,
     ChangeRecord,
@@ -35,7 +23,6 @@ from blockstore.codec.files.journal_record import (
     MirroredVersionsRecord,
     PutRecord,
     ReservedSnapshotRecord,
-    RestoreRecord,
     RevisionRecord,
     RoleRecord,
     SegmentedJoinRecord,
@@ -83,7 +70,7 @@ from blockstore.codec.messages import (
     WriteMirroredVersions,
     condition_keys,
 )
-from blockstore.codec.segments import SEGMENTS, STAGED
+from blockstore.codec.segments import SEGMENTS
 from blockstore.codec.snapshot_slots import is_kept_snapshot, is_mirroring_snapshot
 from blockstore.codec.wire.role_messages import MIRRORED_SEQUENCE_MAX
 from blockstore.config import (
@@ -93,11 +80,10 @@ from blockstore.config import (
     RESTORE_KEYS_MAX,
     VALUE_BYTES_MAX,
 )
-from blockstore.errors import Busy, Corrupt, InvalidRequest, NotFound
-from blockstore.models.block import MERGE_PERMIT_KEY
+from blockstore.errors import Corrupt, InvalidRequest, NotFound
 from blockstore.runtime.interfaces import ExpectedRefusal
-from blockstore.volume.journal.roles import HANDOVER_STEPS, STEPS
-from blockstore.volume.journal.state import VolumeState, keys_of
+from blockstore.volume.journal.roles import STEPS
+from blockstore.volume.journal.state import VolumeState
 from blockstore.volume.versions.requests import check_mirrored_stamps, check_steps, check_version_key
 
 KEY_BYTES_MAX = 1_024
@@ -133,19 +119,16 @@ Write = (
 
 
 def to_record(
-    call: VolumeCall, payload: memoryview, wall: float, level: int = LEVEL, cluster_time: float = 0.0
+    call: VolumeCall, payload: memoryview, wall: float, cluster_time: float = 0.0
 ) -> tuple[JournalRecord, memoryview | None]:
     """Return the journal record for a write, and its inline value.
 
-    `level` is the cluster's feature level, and `cluster_time` decides whether a retention has ended.
-    Raises InvalidRequest or Corrupt.
+    `cluster_time` decides whether a retention has ended. Raises InvalidRequest or Corrupt.
     """
     op, request, settled = call.op, call.request, call.settled
     assert isinstance(op, Write)
     match op:
         case Put():
-            if op.key.startswith(STAGED):
-                _check_level(level, LEVEL_WITH_SEGMENTS)
             return _put_record(op, call, payload)
         case Delete():
             if not op.key:  # a keepalive; see `VolumeSession.send_keepalive`
@@ -156,7 +139,6 @@ def to_record(
             _check_batch(op, call, payload)
             return BatchRecord(request, settled, op.changes, op.conditions), payload
         case WriteMirroredVersions():
-            _check_level(level, LEVEL_WITH_VERSIONS)
             _check_change(op, call, payload, check_version_key)
             check_mirrored_stamps(op)
             transfer = op.until, op.sequences, op.stamps
@@ -164,23 +146,17 @@ def to_record(
                 request, settled, op.mutations, (), (), *transfer, cluster_time
             ), payload
         case WriteMirrored():
-            _check_level(level, LEVEL_WITH_VOLUME_ROLES)
             _check_change(op, call, payload)
             _check_mirrored(op)
-            if any(mutation.key.startswith(UNDO_LOG) for mutation in op.mutations):
-                _check_level(level, LEVEL_WITH_SNAPSHOT_NOTES)
             return MirroredChangeRecord(
                 request, settled, op.mutations, (), (), op.until, op.sequences
             ), payload
         case ChangeRole():
-            _check_level(
-                level, LEVEL_WITH_HANDOVERS if op.step in HANDOVER_STEPS else LEVEL_WITH_VOLUME_ROLES
-            )
             _check_role_step(op)
             step = op.step, op.number, op.lineage, op.generation
             was_forced = op.was_forced
             if op.step in ("publish", "demote"):
-                was_forced = level >= LEVEL_WITH_SNAPSHOT_NOTES and is_mirroring_snapshot(op.name)
+                was_forced = is_mirroring_snapshot(op.name)
             details = op.name, op.created or wall, was_forced, op.own_generation
             return RoleRecord(request, settled, *step, *details), None
         case ChangeKeys():
@@ -189,15 +165,11 @@ def to_record(
         case JoinKeys():
             _check_join(op, payload)
             value = op.key, op.meta, op.size, op.crc, op.sources
-            if op.segmented:
-                _check_level(level, LEVEL_WITH_SEGMENTS)
             join = SegmentedJoinRecord if op.segmented else JoinRecord
             return join(request, settled, *value, op.expected, op.conditions, op.deletes), None
         case SnapshotCreate():
             _check_snapshot_name(op.name)
-            if level >= LEVEL_WITH_SNAPSHOT_NOTES and (
-                is_mirroring_snapshot(op.name) or is_kept_snapshot(op.name)
-            ):
+            if is_mirroring_snapshot(op.name) or is_kept_snapshot(op.name):
                 return ReservedSnapshotRecord(request, settled, op.name, wall), None
             return SnapshotCreateRecord(request, settled, op.name, wall), None
         case SnapshotImport():
@@ -208,21 +180,17 @@ def to_record(
                 )
             return SnapshotCreateRecord(request, settled, op.name, op.created), None
         case SnapshotAlias():
-            _check_level(level, LEVEL_WITH_SNAPSHOT_NOTES)
             _check_snapshot_name(op.alias)
             return SnapshotAliasRecord(request, settled, op.name, op.sequence, op.alias), None
         case ReviseSnapshots():
-            _check_level(level, LEVEL_WITH_SNAPSHOT_NOTES)
             _check_revisions(op)
             return RevisionRecord(
                 request, settled, op.generation, op.published, op.revisions, op.is_handover
             ), None
         case Restore():
             _check_restore(op)
-            restore = ExactRestoreRecord if level >= LEVEL_WITH_EXACT_DIFFS else RestoreRecord
-            return restore(request, settled, op.keys, op.at, op.targets), None
+            return ExactRestoreRecord(request, settled, op.keys, op.at, op.targets), None
         case SkipSequences():
-            _check_level(level, LEVEL_WITH_SEQUENCE_SKIPS)
             if not 0 <= op.to <= SEQUENCE_SKIP_MAX:
                 raise InvalidRequest(
                     "Invalid request from the client: the sequence number can skip to at most "
@@ -236,7 +204,6 @@ def to_record(
         case ChangeSetting():
             return SettingRecord(request, settled, op.name, op.value, op.is_conditional, op.expected), None
         case ChangeVersions():
-            _check_level(level, LEVEL_WITH_VERSIONS)
             check_steps(op, META_BYTES_MAX)
             _check_conditions(
                 len(op.steps), [step.key for step in op.steps], [key for key, _ in op.conditions]
@@ -246,66 +213,11 @@ def to_record(
             assert_never(op)
 
 
-def depends_on_level(op: object) -> bool:
-    """Return True if `to_record` needs the cluster's feature level for this request."""
-    if isinstance(op, Put):
-        return op.key.startswith(STAGED)
-    return isinstance(
-        op,
-        (
-            Restore,
-            SkipSequences,
-            JoinKeys,
-            ChangeRole,
-            WriteMirrored,
-            SnapshotCreate,
-            SnapshotAlias,
-            ReviseSnapshots,
-            ChangeVersions,
-        ),
-    )
-
-
-def _check_level(level: int, required: int) -> None:
-    """Raise `Busy` if the cluster's feature level, as this node knows it, is too low."""
-    if level < required:
-        raise Busy("the node that serves the volume has not yet learned that the cluster upgrade is complete")
-
-
-def check_request_level(op: object, level: int) -> None:
-    """Raise `InvalidRequest` if nodes at feature level `level` do not support the operation."""
-    if isinstance(op, ChangeKeys) and level < LEVEL_WITH_KEY_MUTATIONS:
-        raise InvalidRequest(
-            "Some nodes run an older release that does not support this operation. Upgrade them first."
-        )
-
-
-def check_record_level(record: JournalRecord, level: int) -> None:
-    """Raise `InvalidRequest` if nodes at feature level `level` could not apply the record."""
-    if level < LEVEL_WITH_UPLOADS and is_multipart_record(record):
-        raise InvalidRequest(
-            "Some nodes run an older release that does not support multipart uploads. Upgrade them first."
-        )
-
-
 def check_mirror_release(op: object, record: RoleRecord, state: VolumeState) -> None:
     """Raise `InvalidRequest` if a client that does not know versions would mirror a versioned bucket."""
     knows_versions = isinstance(op, ChangeRole) and op.knows_versions
     if state.versioning and record.step in ("begin", "force") and not knows_versions:
         raise InvalidRequest("The bucket has object versions. Use release 0.4.0 or later for its mirror.")
-
-
-def is_multipart_record(record: JournalRecord) -> bool:
-    """Return True if the record joins keys or refers to a hidden key, as multipart uploads do.
-
-    Releases below feature level 4 cannot read joins and would expose hidden keys. A device's merge permit is
-    exempt, because its writer must be able to renew or withdraw it after such a node has joined.
-    """
-    if isinstance(record, PutRecord):  # Fast path that avoids building a tuple.
-        return record.key.startswith(HIDDEN)
-    return isinstance(record, JoinRecord) or any(
-        key.startswith(HIDDEN) and key != MERGE_PERMIT_KEY for key in keys_of(record)
-    )
 
 
 def _put_record(op: Put, call: VolumeCall, payload: memoryview) -> tuple[JournalRecord, memoryview | None]:

@@ -19,7 +19,7 @@ from typing import assert_never
 import trio
 
 from blockstore.backoff import backoff_delay
-from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_OBJECT_TIMES, LEVEL_WITH_VOLUME_SETTINGS
+from blockstore.codec.feature_level import LEVEL_WITH_OBJECT_TIMES
 from blockstore.codec.files.control_record import VolumeRecord
 from blockstore.codec.files.journal_record import MarkRecord, ObjectClockRecord, RoleRecord, adds_data
 from blockstore.codec.files.run_file import Result
@@ -103,9 +103,6 @@ from blockstore.volume.serving.reads import ReadHandler, ReadOp
 from blockstore.volume.serving.requests import (
     Write,
     check_mirror_release,
-    check_record_level,
-    check_request_level,
-    depends_on_level,
     to_record,
 )
 from blockstore.volume.serving.settings import check_setting_change
@@ -133,8 +130,6 @@ CLOSE_POLL_SECONDS_MIN, CLOSE_POLL_SECONDS_MAX = 0.005, 0.5
 
 def _find_mark_time(services: OwnerServices) -> float:
     """Return the current time for a `PromiseTimer`."""
-    if services.control.views.common_level() < LEVEL_WITH_VOLUME_SETTINGS:
-        return NO_PROMISE
     return services.control.heartbeats.estimate_time() or UNKNOWN_TIME
 
 
@@ -516,7 +511,7 @@ class VolumeService:
 
     def _change_versioning(self, call: IncomingCall, message: VolumeCall, op: ChangeSetting) -> None:
         """Journal the setting once the control plane guards the bucket accordingly."""
-        check_setting_change(op, call.peer, self.record.kind, self._services.control.views.common_level())
+        check_setting_change(op, call.peer, self.record.kind)
         requested = decode_versioning(op.value or b"")
 
         def write(reply: OnResult) -> None:
@@ -535,28 +530,21 @@ class VolumeService:
         call.respond(Ok())
 
     def _write(self, call: IncomingCall, message: VolumeCall, reply: OnResult) -> None:
-        """Check a write for duplicates, feature level and space, then submit it to the journal."""
+        """Check a write for duplicates and space, then submit it to the journal."""
         stamp = None
         if isinstance(message.op, AUDITABLE_OPS) and not isinstance(message.op, WriteMirrored):
             respond = self._auditor.after_publishing(reply)
             if self.core.handle_duplicate(message.request, self._services.clock.now(), respond):
                 return
             if isinstance(message.op, ChangeSetting):
-                level = self._services.control.views.common_level()
-                check_setting_change(message.op, call.peer, self.record.kind, level)
+                check_setting_change(message.op, call.peer, self.record.kind)
                 if message.op.name == QUOTA_SETTING and message.op.value is not None:
                     self._usage.admit_quota(message.op.value)
             stamp = self._auditor.find_stamp(call.peer, message)
         elif self._records.respond_if_duplicate(call, message):
             return
-        common_level = self._services.control.views.common_level()
-        if common_level < LEVEL:
-            check_request_level(message.op, common_level)
-        level = common_level if depends_on_level(message.op) else LEVEL
         wall = self._services.clock.wall()
-        record, value = to_record(message, call.payload.view, wall, level, self._lock_clock.time)
-        if common_level < LEVEL:
-            check_record_level(record, common_level)
+        record, value = to_record(message, call.payload.view, wall, self._lock_clock.time)
         if isinstance(record, RoleRecord):  # A step that is refused must not move the journal's sequence.
             self._lease.check()  # The refusal is a read of the role.
             self.state.role_after(record, self.state.sequence + 1)
@@ -573,7 +561,7 @@ class VolumeService:
         if (
             self.record.kind == "bucket"
             and needs_clock(record, wall, is_enforced=self.state.object_clock != 0)
-            and common_level >= LEVEL_WITH_OBJECT_TIMES
+            and self._services.control.views.common_level() >= LEVEL_WITH_OBJECT_TIMES
             and not self.state.role.is_read_only
         ):
             self.journal.core.add(ObjectClockRecord(float(wall)), None, None)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from blockstore.codec.feature_level import LEVEL_WITH_VERSIONS, LEVEL_WITH_VOLUME_SETTINGS
 from blockstore.codec.messages import (
     EXPIRY_SETTING,
     QUOTA_SETTING,
@@ -17,7 +16,7 @@ from blockstore.codec.messages import (
     ChangeSetting,
 )
 from blockstore.codec.versions import decode_versioning
-from blockstore.errors import Busy, InvalidRequest, kind_words
+from blockstore.errors import InvalidRequest, kind_words
 from blockstore.runtime.interfaces import Peer
 from blockstore.runtime.roles import check_role
 from blockstore.volume.serving.authorization import OPERATORS, WRITERS
@@ -27,23 +26,21 @@ class _Setting(NamedTuple):
     title: str
     kinds: tuple[str, ...]
     roles: tuple[str, ...]
-    level: int = LEVEL_WITH_VOLUME_SETTINGS
 
 
 _SETTINGS: Final = {
     QUOTA_SETTING: _Setting("a quota", ("bucket", "tree"), ("admin", "node")),
     EXPIRY_SETTING: _Setting("expiry rules", ("bucket",), WRITERS),
-    VERSIONING_SETTING: _Setting("versioning", ("bucket",), WRITERS, LEVEL_WITH_VERSIONS),
+    VERSIONING_SETTING: _Setting("versioning", ("bucket",), WRITERS),
 }
 
 
-def check_setting_change(op: ChangeSetting, peer: Peer, kind: str, level: int) -> None:
+def check_setting_change(op: ChangeSetting, peer: Peer, kind: str) -> None:
     """Raise unless the peer may make this change to a volume of this kind.
 
     Raises:
         InvalidRequest: The setting is unknown, too large, or not available for this kind of volume.
         PermissionDenied: The peer's role may not change the setting.
-        Busy: This node does not know yet that the cluster has the required feature level.
     """
     setting = _SETTINGS.get(op.name)
     if setting is None:
@@ -61,5 +58,3 @@ def check_setting_change(op: ChangeSetting, peer: Peer, kind: str, level: int) -
             raise InvalidRequest("Versioning cannot be removed from a bucket. Suspend it instead.")
         if decode_versioning(op.value).origin:
             check_role(peer, "mirroring versions", OPERATORS)
-    if level < setting.level:
-        raise Busy("the node that serves the volume has not yet learned that the cluster upgrade is complete")

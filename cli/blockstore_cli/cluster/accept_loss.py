@@ -6,7 +6,6 @@ import click
 
 import blockstore
 from blockstore.admin.accept_loss import find_problems
-from blockstore.errors import InvalidRequest
 from blockstore_cli.output import confirm, print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
 
@@ -57,7 +56,4 @@ def accept_loss(volume: str, discard: bool, yes: bool) -> None:
 
 def _fetch_losses(store: blockstore.Store, volume: str) -> list[str]:
     """Return the descriptions of the volume's accepted losses."""
-    try:
-        return [event.text for event in store.audit_trail(volume=volume, kind="loss-accepted").events]
-    except InvalidRequest:  # Older nodes do not record them.
-        return []
+    return [event.text for event in store.audit_trail(volume=volume, kind="loss-accepted").events]

@@ -62,7 +62,7 @@ def df() -> None:
     ]
     usages = [_sum_usage(status.space, entry.name) for entry in classes] if status.space else []
     tables.append(_format_usage(usages))
-    choices, is_pending = describe_retention(retention, status)
+    choices, is_pending = describe_retention(retention)
     if choices:
         tables.append(format_table(("FREED", "BY DELETING"), choices, right="FREED"))
     if is_pending:

@@ -379,11 +379,6 @@ def _describe_lag(entry: blockstore.MirrorStatus) -> str:
 def _list_notes(entry: blockstore.MirrorStatus) -> Iterator[str]:
     if entry.error:
         yield f"{entry.name}: the last cycle failed. {entry.error}"
-    if entry.omits_versions:
-        yield (
-            f"{entry.name}: only current objects are mirrored, without versions or locks. Upgrade both sites "
-            "to release 0.4.0 or later."
-        )
     if entry.differing_settings:
         yield _describe_settings(entry.name, entry.differing_settings)
     if entry.is_one_way:

@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from blockstore.codec.feature_level import LEVEL_WITH_ARCHIVE_CHECKS
 from blockstore.codec.files.control_record import ArchiveCheckRecord
 from blockstore.codec.messages import ArchiveView
 from blockstore.control.health.findings import Concern, Finding, HealthCode
@@ -61,8 +60,6 @@ CONDITIONS: Final = ("missing", "damaged", *_REASONS)
 
 def find_watched(views: Views) -> list[ArchiveView]:
     """Return the complete archives that may be the only copy of their volume."""
-    if not views.archives() or views.common_level() < LEVEL_WITH_ARCHIVE_CHECKS:
-        return []
     return [
         archive
         for archive in views.archives()

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from blockstore.codec.feature_level import LEVEL_WITH_MACHINES
 from blockstore.control.health.findings import Concern, Finding, HealthCode
 from blockstore.control.health.safety import DataSafety, shared_machines
 from blockstore.control.state.group_table import n_domains, topology_of
@@ -107,7 +106,7 @@ def check_machine_names(views: Views) -> Iterator[Finding]:
     for node in views.nodes():
         if node.host_id:
             hosts.setdefault(node.host_id, []).append(node.node)
-    if len(hosts) < 2 or views.common_level() < LEVEL_WITH_MACHINES:
+    if len(hosts) < 2:
         return
     for nodes in hosts.values():
         if len(nodes) > 1 and (to_name := sorted(unnamed.intersection(nodes))):

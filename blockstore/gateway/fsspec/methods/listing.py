@@ -40,7 +40,7 @@ class FileListingMethods(FileSystemBase):
             return self._run_on_versions(path, lambda files, name: files.info_by_id(name, version))
         info = self._run_on_volume(path, lambda files, name: files.info(name))
         if self.storage_options.get("version_aware") and info["type"] == "file":
-            with suppress(InvalidRequest):  # Trees, snapshots and older nodes have no versions.
+            with suppress(InvalidRequest):  # Trees and snapshots have no versions.
                 return self._run_on_versions(path, lambda files, name: files.info_by_id(name, None))
         return info
 

@@ -52,8 +52,6 @@ class KernelNames:
         """`is_own` tells whether this mount made the change with a sequence."""
         self.sequence = 0
         """The sequence of the last report."""
-        self.are_reports_exact = True
-        """False while an owner may also report the keys of conditions and of refused changes."""
         self.replies: dict[int, KernelName] = {}
         """The name that each thread was given in reply to its last request."""
         self.on_work: Callable[[], None] = lambda: None
@@ -126,7 +124,7 @@ class KernelNames:
         if not name.version and self._is_own(last):  # Its batch has been stored.
             name.version = last
         else:
-            name.is_changed |= self.are_reports_exact and last != UNKNOWN_CHANGE
+            name.is_changed |= last != UNKNOWN_CHANGE
             self._outdated[key] = min(since, self._outdated.get(key, since))
             self.on_work()
 

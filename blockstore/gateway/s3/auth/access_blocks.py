@@ -91,8 +91,8 @@ async def delete_ownership(call: S3Request, bucket: OpenBucket, access: PublicAc
 async def store_initial_ownership(call: S3Request, buckets: BucketCache, access: PublicAccess) -> None:
     """Store the ownership header of a successful CreateBucket.
 
-    Released programs rely on the header being harmless. It is therefore ignored if its value is unknown, if a
-    node runs an older release, or if the gateway's credential may not store it.
+    Released programs rely on the header being harmless. It is therefore ignored if its value is unknown, or
+    if the gateway's credential may not store it.
     """
     ownership = call.headers.get("x-amz-object-ownership", "")
     if ownership not in _OWNERSHIPS:

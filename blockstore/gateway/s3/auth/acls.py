@@ -9,9 +9,7 @@ from __future__ import annotations
 from typing import Final
 from xml.etree.ElementTree import Element
 
-from blockstore.api.internal import resources_of
 from blockstore.api.store import Store
-from blockstore.codec.feature_level import LEVEL_WITH_BUCKET_SETTINGS
 from blockstore.codec.versions import is_head
 from blockstore.gateway.objects.bucket_policy import GET_OBJECT, GET_OBJECT_VERSION, PublicRead
 from blockstore.gateway.objects.buckets import BucketCache, OpenBucket
@@ -81,7 +79,6 @@ async def _create_and_publish(
         return await create_bucket(call, store, buckets)
     call.check_key("CreateBucket with the ACL public-read", "write", "")
     check_allows_policies(access)
-    await resources_of(store).cluster.require_level(LEVEL_WITH_BUCKET_SETTINGS, "bucket settings", None)
     response = await create_bucket(call, store, buckets)
     await access.settings.change(await buckets.find(call.bucket), ACL_SETTING, PUBLIC_READ_VALUE)
     return response

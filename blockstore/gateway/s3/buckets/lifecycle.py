@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from blockstore.client.volume_settings import fetch_setting
-from blockstore.codec.feature_level import LEVEL_WITH_VOLUME_SETTINGS
 from blockstore.codec.messages import EXPIRY_SETTING
 from blockstore.config import OPERATION_SECONDS
 from blockstore.expiry.control_requests import fetch_expiry_state
@@ -46,7 +45,6 @@ async def put_lifecycle(call: S3Request, bucket: OpenBucket) -> HttpResponse:
 
 
 async def delete_lifecycle(call: S3Request, bucket: OpenBucket) -> HttpResponse:
-    """Handle DeleteBucketLifecycle. It also succeeds in a cluster that is too old to have rules."""
-    if await bucket.session.cluster.supports_level(LEVEL_WITH_VOLUME_SETTINGS, OPERATION_SECONDS):
-        await store_rules(bucket.session, (), OPERATION_SECONDS)
+    """Handle DeleteBucketLifecycle."""
+    await store_rules(bucket.session, (), OPERATION_SECONDS)
     return HttpResponse(204)

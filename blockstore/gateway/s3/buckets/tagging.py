@@ -12,7 +12,6 @@ from blockstore.api.bucket import Bucket
 from blockstore.api.internal import resources_of, view_of
 from blockstore.api.store import Store
 from blockstore.client.bucket_settings import set_bucket_setting
-from blockstore.codec.feature_level import LEVEL_WITH_BUCKET_SETTINGS
 from blockstore.codec.messages import SETTING_BYTES_MAX
 from blockstore.errors import BlockStoreError
 from blockstore.gateway.objects.bucket_settings import BucketSettingsCache
@@ -62,7 +61,6 @@ async def create_tagged_bucket(
         await create()
         return
     cluster, value = resources_of(store).cluster, _stored_value(tags)
-    await cluster.require_level(LEVEL_WITH_BUCKET_SETTINGS, "bucket tags", None)
     bucket = await create()
     try:
         await set_bucket_setting(cluster, name, view_of(bucket).volume, TAGS_SETTING, value, None)

@@ -61,7 +61,6 @@ from blockstore.models.s3_metadata import (
     with_tags,
     without_content_entries,
 )
-from blockstore.objects.copying import supports_key_mutations
 from blockstore.runtime.http.messages import HttpResponse
 
 COPY_SOURCE = "x-amz-copy-source"
@@ -133,7 +132,7 @@ async def copy_object(
     metadata = with_tags(metadata, tags)
     check_metadata_fits(metadata)
     now = time.time()
-    if origin == call.bucket and await supports_key_mutations(bucket.session, None):
+    if origin == call.bucket:
         metadata, checksum = await _describe_shared_data(call, intake, source, metadata, now)
         etag, stamp = await _copy_by_reference(bucket, call.name, source, metadata, expected, now)
     else:

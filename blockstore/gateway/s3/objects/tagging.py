@@ -12,7 +12,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from blockstore.codec.feature_level import LEVEL_WITH_KEY_MUTATIONS
 from blockstore.codec.messages import ChangeKeys, ChangeVersions, KeyMutation, VersionStep
 from blockstore.codec.versions import Stamp, is_head
 from blockstore.errors import PreconditionFailed, Unavailable
@@ -88,7 +87,6 @@ async def _replace_tags(call: S3Request, bucket: OpenBucket, tags: Mapping[str, 
             call.check_key("changing a noncurrent version", "write", call.name)
         if find_tags(version.metadata) == tags:
             return version.stamp
-        await session.cluster.require_level(LEVEL_WITH_KEY_MUTATIONS, "changing tags", None)
         entry = version.entry
         pinned = with_pinned_etag(version.metadata, version.created_sequence, entry.crc, version.modified)
         metadata = shrink_to_fit(with_tags(pinned, tags), PART_CHECKSUMS)

@@ -14,7 +14,6 @@ from blockstore.api.store import Store
 from blockstore.client.versions import (
     change_versioning,
 )
-from blockstore.codec.feature_level import LEVEL_WITH_VERSIONS
 from blockstore.codec.versions import (
     NO_RETENTION,
     RETENTION_DAYS_MAX,
@@ -96,7 +95,6 @@ async def create_locked_bucket(call: S3Request, store: Store) -> Bucket:
     """Create a bucket, and then enable versioning and Object Lock. The two steps are not atomic."""
     call.check_key("CreateBucket with Object Lock", "write", "")
     resources = resources_of(store)
-    await resources.cluster.require_level(LEVEL_WITH_VERSIONS, "Object Lock", None)
     bucket = await store.create_bucket(call.bucket)
     session = resources.find_session(view_of(bucket))
     try:
