@@ -750,16 +750,14 @@ class FileTree(QuotaVolume["FileTree"]):
     async def upgrade(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> bool:
         """Upgrade the tree to the current format, which makes small writes into large files cheaper.
 
-        New trees already use this format. The upgrade cannot be undone. Afterward, clients and mounts from
-        releases that do not support the format get `UnknownFormat`.
+        New trees already use this format, and an older one is upgraded by the first write into one of its
+        files. The upgrade cannot be undone.
 
         Returns:
             `True` if the tree was upgraded, or `False` if it already had the current format.
         """
         check_writable(self._context)
-        is_new = await upgrade(self._session, timeout)
-        self._context.names.may_have_blocks = True
-        return is_new
+        return await upgrade(self._session, timeout)
 
     # --- The methods behind private blocking variants
 

@@ -162,7 +162,6 @@ def plan_span(
     parts: Sequence[SpanWrite],
     head: SpanHead,
     *,
-    may_have_blocks: bool,
     spares_blocks: bool = False,
 ) -> SpanPlan:
     """Decide whether to store a write as block overlays or to rewrite the span.
@@ -178,7 +177,7 @@ def plan_span(
     bits = head.bits | sum(1 << n for n in touched)
     has_too_many = bits.bit_count() > BLOCKS_MAX and not spares_blocks
     is_dense = len(nonzero_blocks) * BLOCK_BYTES * DENSE >= length or has_too_many
-    if not may_have_blocks or is_replaced or (nonzero_blocks and is_dense):
+    if is_replaced or (nonzero_blocks and is_dense):
         to_read = [] if is_replaced else [SpanSlice(span, 0, old_length)]
         return SpanPlan(span, parts, head, length, (), to_read)
     to_read = []
@@ -307,7 +306,7 @@ def put_span(change: TreeTransaction, inode: Inode, span: int, head: SpanHead, c
     return SpanHead(ANY)
 
 
-def find_layout(old: SpanLayout, parts: Sequence[SpanWrite], *, may_have_blocks: bool) -> SpanLayout:
+def find_layout(old: SpanLayout, parts: Sequence[SpanWrite]) -> SpanLayout:
     """Return a layout for the stored bytes and `parts`. It is larger only if they put data into a hole."""
     lengths = dict(old.block_bytes)
     for at, data in parts:
@@ -318,7 +317,7 @@ def find_layout(old: SpanLayout, parts: Sequence[SpanWrite], *, may_have_blocks:
                 lengths[n] = max(lengths.get(n, 0), end - start)
     base_bytes, block_bytes = old.base_bytes, dict[int, int]()
     for n, length in sorted(lengths.items()):
-        if length and may_have_blocks and n * BLOCK_BYTES > base_bytes:
+        if length and n * BLOCK_BYTES > base_bytes:
             block_bytes[n] = length
         elif length:
             base_bytes = max(base_bytes, n * BLOCK_BYTES + length)
@@ -344,7 +343,7 @@ def find_merged_layout(old: SpanLayout, plan: SpanPlan, limit: int) -> SpanLayou
     n_overriding = sum(n * BLOCK_BYTES < old.base_bytes for n in stored)
     if n_overriding * SPAN_BYTES <= limit * old.base_bytes:
         return None
-    return find_layout(old, plan.parts, may_have_blocks=True)
+    return find_layout(old, plan.parts)
 
 
 def find_split_layout(old: SpanLayout, parts: Sequence[SpanWrite]) -> SpanLayout | None:

@@ -46,8 +46,8 @@ class TreeClientState:
         """The new keys of open files that this client has renamed."""
         self.orphans: dict[int, float] = {}
         """The open files that this client has unlinked, with the Unix time at which each hold ends."""
-        self.may_have_blocks: bool | None = None
-        """Whether the tree's format supports blocks, or None if that has not been fetched yet."""
+        self.is_upgraded = False
+        """Whether the tree is known to have the current format."""
         self.locks: dict[bytes, HeldLock] = {}
         """The locks that this client holds, by key. Every commit is conditional on them."""
         self.lock_renewals: ObservedRenewals = BoundedDict(OBSERVED_LOCKS_MAX)

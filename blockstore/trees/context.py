@@ -14,13 +14,12 @@ from blockstore.client.retry import ConflictRetry
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import SnapshotRecord, VolumeView
-from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import NotFound, PreconditionFailed
 from blockstore.models.bucket import is_missing_object
-from blockstore.models.tree import FORMAT_VERSION, AnyPath, Inode, path_text
+from blockstore.models.tree import AnyPath, Inode, path_text
 from blockstore.models.tree_rules import SUPERUSER, PosixUser, ResolvedPath, TreeTransaction, refuse
 from blockstore.trees.client_state import TreeClientState
-from blockstore.trees.content.versions import fetch_version
+from blockstore.trees.content.versions import upgrade
 from blockstore.trees.dir_leases import recall_leases
 from blockstore.trees.inode_numbers.allocation import claim_range
 from blockstore.trees.locks import check_locks
@@ -149,8 +148,8 @@ async def check_held_locks(tree: TreeContext, timeout: TimeLimit) -> None:
         await check_locks(tree.session, held, timeout)
 
 
-async def supports_blocks(tree: TreeContext, timeout: TimeLimit = OPERATION_SECONDS) -> bool:
-    """Return whether the tree's format stores small writes as blocks (`models/tree_blocks.py`)."""
-    if tree.names.may_have_blocks is None:
-        tree.names.may_have_blocks = await fetch_version(tree.session, timeout) > FORMAT_VERSION
-    return tree.names.may_have_blocks
+async def ensure_upgraded(tree: TreeContext, timeout: TimeLimit) -> None:
+    """Convert a tree of format 1. Call this before a write that may store blocks."""
+    if not tree.names.is_upgraded:
+        await upgrade(tree.session, timeout)
+        tree.names.is_upgraded = True

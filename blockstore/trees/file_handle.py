@@ -31,7 +31,7 @@ from blockstore.trees.content.writing import (
     truncate_file,
     write_runs,
 )
-from blockstore.trees.context import TreeContext, check_held_locks, supports_blocks, walk_path
+from blockstore.trees.context import TreeContext, check_held_locks, ensure_upgraded, walk_path
 from blockstore.trees.orphans import reclaim_orphan
 from blockstore.trees.storage import LOOKUP_ATTEMPTS_MAX, check_size, is_stored_at
 
@@ -183,8 +183,8 @@ class TreeFile:
 
     async def _locate(self, timeout: TimeLimit) -> OpenFileLocation:
         """Return the file's location and the guards that a write to it needs."""
-        may_have_blocks = await supports_blocks(self._tree, timeout)
-        return OpenFileLocation(self._home, self._ino, self.path, self._tree.names.guards(), may_have_blocks)
+        await ensure_upgraded(self._tree, timeout)
+        return OpenFileLocation(self._home, self._ino, self.path, self._tree.names.guards())
 
     async def truncate(self, size: Size, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
         """Set the size of the file to `size` bytes. If the file grows, the new range reads as zeros."""

@@ -119,8 +119,7 @@ class FlowMonitor:
             # The responses to retries look like progress inside a record whose length was damaged. A pause
             # therefore suffices if no call is left that a slow link could still complete.
             return idle_seconds > (STALL_SECONDS_MAX if calls.pending else PAUSE_SECONDS)
-        # A server without pulses may hold a call in silence.
-        return calls.has_pulses and min(idle_seconds, now - self._resumed_at) > STALL_SECONDS_MAX
+        return min(idle_seconds, now - self._resumed_at) > STALL_SECONDS_MAX
 
 
 def describe_send_stall(waiting_bytes: int) -> str:

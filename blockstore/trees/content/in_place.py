@@ -64,12 +64,7 @@ async def fetch_layout(
 
 
 async def plan_in_place(
-    session: VolumeSession,
-    location: InodeLocation,
-    plans: Sequence[SpanPlan],
-    timeout: TimeLimit,
-    *,
-    may_have_blocks: bool,
+    session: VolumeSession, location: InodeLocation, plans: Sequence[SpanPlan], timeout: TimeLimit
 ) -> list[SpanPlan]:
     """Return the plans for the next commit, with partial overwrites turned into rewrites in place."""
     result = list(plans)
@@ -79,7 +74,7 @@ async def plan_in_place(
     for index, plan in enumerate(result):
         if overwrites_part(location.inode, plan):
             old = await fetch_layout(session, location, plan.span, plan.head, timeout)
-            layout = find_layout(old, plan.parts, may_have_blocks=may_have_blocks)
+            layout = find_layout(old, plan.parts)
             result[index] = _with_layout(location.inode, plan, layout)
     return result
 
@@ -92,9 +87,7 @@ async def plan_more_blocks(
     for index, plan in enumerate(plans):
         if plan.blocks or not plan.head.bits:
             continue
-        as_blocks = plan_span(
-            location.inode, plan.span, plan.parts, plan.head, may_have_blocks=True, spares_blocks=True
-        )
+        as_blocks = plan_span(location.inode, plan.span, plan.parts, plan.head, spares_blocks=True)
         if not as_blocks.blocks:
             continue
         advice = await _fetch_advice(session, timeout)

@@ -1,9 +1,8 @@
 """The format version of a file tree, which determines whether its files may have blocks.
 
-Releases without block support refuse to open a version 2 tree. However, `create_file_tree(exist_ok=True)`
-skips that check, and a client that has the tree open during an upgrade does not repeat it. The root
-directory's inode therefore carries the version too, so that such clients fail on their first change there
-instead of at some later point in their work.
+A client converts a tree of version 1 before it first writes into a file (`ensure_upgraded`). Snapshots,
+mirrors and backups keep version 1, so it is still read. The root directory's inode carries the version too,
+so that a forgotten client without block support fails on its first change there.
 """
 
 from __future__ import annotations

@@ -70,7 +70,6 @@ class OpenFileLocation(NamedTuple):
     ino: int
     path: str
     guards: Sequence[tuple[bytes, int, int, int]] = ()  # Conditions that are added to every commit.
-    may_have_blocks: bool = False
     in_place: bool = False  # Overwrites must not increase the tree's usage, even if that is slower.
     may_merge: bool = True  # A write may rewrite its span in order to free space.
 
@@ -194,16 +193,14 @@ async def _write_batch(
     """Commit as many pending spans as fit in one change, and remove them from `pending`."""
     batch = {span: pending[span] for span in list(pending)[:SPANS_PLANNED_MAX]}
     location = await _load_state(session, file, batch, timeout, cache)
-    may_have_blocks = file.may_have_blocks or location.inode.has_blocks
     plans = [
-        tree_blocks.plan_span(location.inode, span, parts, cache.heads[span], may_have_blocks=may_have_blocks)
-        for span, parts in batch.items()
+        tree_blocks.plan_span(location.inode, span, parts, cache.heads[span]) for span, parts in batch.items()
     ]
     if location.inode.has_blocks and not file.in_place:
         plans = await plan_more_blocks(session, location, plans, timeout)
     plans = plans[: tree_blocks.count_fitting_plans(plans)]
     if file.in_place:
-        plans = await plan_in_place(session, location, plans, timeout, may_have_blocks=may_have_blocks)
+        plans = await plan_in_place(session, location, plans, timeout)
     elif file.may_merge:
         plans = await plan_merge(session, location, plans, timeout)
     previous: dict[SpanSlice, bytes] = {}
@@ -373,7 +370,7 @@ async def _truncate_spans(
         )
         if file.in_place:
             old = await fetch_layout(session, location, last, last_head, timeout)
-            layout = tree_blocks.find_layout(old, (), may_have_blocks=True)
+            layout = tree_blocks.find_layout(old, ())
             tree_blocks.put_in_place(change, new, last, last_head, previous[piece], layout)
             previous[piece] = previous[piece][: layout.base_bytes]
         else:

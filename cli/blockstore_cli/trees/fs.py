@@ -6,11 +6,9 @@ from collections import Counter
 
 import click
 
-from blockstore.api.internal import run_on_tree
 from blockstore.errors import Corrupt, InvalidRequest
-from blockstore.trees.context import supports_blocks
 from blockstore_cli.files.find import fs_find
-from blockstore_cli.output import ProgressLine, confirm, print_result
+from blockstore_cli.output import ProgressLine, print_result
 from blockstore_cli.settings import CommandGroup, example, settings
 from blockstore_cli.trees.cp import cp
 from blockstore_cli.trees.file_commands import cat, du, ls, mkdir, mv, rm, stat_files
@@ -114,22 +112,17 @@ def enforce_acls(name: str, state: str | None) -> None:
 
 @fs.command("upgrade", epilog=example("blockstore fs upgrade home"))
 @click.argument("name")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-def upgrade(name: str, yes: bool) -> None:
+@click.option(
+    "--yes", is_flag=True, expose_value=False, help="Has no effect, because the command never asks."
+)
+def upgrade(name: str) -> None:
     """Upgrade a file tree to the current format.
 
-    The current format makes small writes to large files faster. The upgrade cannot be undone. After the
-    upgrade, remount the tree wherever it is mounted.
+    The current format makes small writes to large files faster. The first write into one of the tree's files
+    also upgrades it. The upgrade cannot be undone.
     """
     with settings().open() as store:
-        tree = store.file_tree(name)
-        if not run_on_tree(tree, supports_blocks):
-            warning = (
-                "Releases that predate the current tree format cannot use an upgraded tree. First unmount "
-                "the tree on any machine that runs such a release."
-            )
-            confirm(f"{warning} Upgrade file tree {name}", yes)
-        is_new = tree.upgrade()
+        is_new = store.file_tree(name).upgrade()
     outcome = "was upgraded. Small writes to large files are now faster"
     print_result(
         {"name": name, "upgraded": is_new}, f"File tree {name} {outcome if is_new else 'needs no upgrade'}."

@@ -227,8 +227,6 @@ def _build_show(kind: VolumeKindSpec) -> click.Command:
         if s3_settings:
             displayed = {**displayed, "S3 settings": format_settings(s3_settings)}
         print_result(result, format_stats_table(displayed, snapshots))
-        if stats.get("may_upgrade"):
-            print_notice(f"Run `blockstore fs upgrade {name}` to make small writes to large files faster.")
 
     return run
 

@@ -40,7 +40,7 @@ from blockstore.trees.content.writing import (
     truncate_file,
     write_runs,
 )
-from blockstore.trees.context import supports_blocks
+from blockstore.trees.context import ensure_upgraded
 from blockstore.trees.storage import LOOKUP_ATTEMPTS_MAX, check_size, fetch_values, is_stored_at
 
 NodeT = TypeVar("NodeT", bound=InodeHandle)
@@ -415,7 +415,7 @@ class OpenFile(Generic[NodeT]):
             await self._begin(self.deferred_create)
             if self.is_clean:
                 return
-        await supports_blocks(self._access.tree, TIMEOUT_SECONDS)
+        await ensure_upgraded(self._access.tree, TIMEOUT_SECONDS)
         if self._appended is not None and self._appended.tried is not None:
             await self.reload()
             if self.is_clean:
@@ -449,8 +449,7 @@ class OpenFile(Generic[NodeT]):
         """True if a flush should rewrite the entire file in one change."""
         size = max(self.inode.size, self._stored.size)
         return size <= SPAN_BYTES and (
-            not self._location().may_have_blocks
-            or self._truncated_to is not None
+            self._truncated_to is not None
             or bool(self._attributes)
             or max(self._dirty.n_bytes, BLOCK_BYTES) * DENSE >= size
         )
@@ -634,7 +633,7 @@ class OpenFile(Generic[NodeT]):
                 await self._create_empty()
                 await self.reload()  # a part may have been stored
             await self._access.store_pending()
-            await supports_blocks(self._access.tree, TIMEOUT_SECONDS)  # empty blocks need no space
+            await ensure_upgraded(self._access.tree, TIMEOUT_SECONDS)
             await self._retry(partial(self._store_hole, start, end, now))
             self._dirty.zero(start, end)
             await self._reload_after_own_change(now)
@@ -648,10 +647,9 @@ class OpenFile(Generic[NodeT]):
 
     def _location(self) -> OpenFileLocation:
         """Return the file's key, inode number and guards as an `OpenFileLocation`."""
-        may_have_blocks = self._stored.has_blocks or bool(self._access.tree.names.may_have_blocks)
         in_place = self._access.quota.is_near_limit
         guards = self._access.guards if self._access.is_alone else self.guards + self._access.node_guards
-        return OpenFileLocation(self.node.storage_key, self.node.ino, "it", guards, may_have_blocks, in_place)
+        return OpenFileLocation(self.node.storage_key, self.node.ino, "it", guards, in_place)
 
     async def _cut(self, size: int) -> bool:
         """Try to shrink or extend the stored file to `size`. Return False on a conflict."""
