@@ -394,7 +394,7 @@ def _list_notes(entry: blockstore.MirrorStatus) -> Iterator[str]:
     if entry.is_near_snapshot_limit:
         yield (
             f"{entry.name}: {entry.snapshot_count:,} snapshots are close to the limit, and a full "
-            "mirror skips new ones. Delete some, or use `mirror add --delete-snapshots-after`."
+            "mirror stops copying. Delete some, or use `mirror add --delete-snapshots-after`."
         )
     for name, newest in dict(entry.renamed).items():
         yield f"{entry.name}: the reused snapshot name {name} has older data here. The newest is {newest}."
