@@ -7,6 +7,7 @@ an upload.
 
 from __future__ import annotations
 
+import inspect
 import sys
 import traceback
 from types import FrameType
@@ -19,7 +20,7 @@ def refuse_interrupted_upload() -> None:
     if (error := sys.exception()) is None:
         return
     cached_file = None
-    for frame, _ in traceback.walk_stack(sys._getframe()):
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
         if frame.f_code.co_qualname == "LocalTempFile.commit":
             cached_file = frame.f_locals["self"]
         elif cached_file is not None and frame.f_code.co_name == "__exit__":
