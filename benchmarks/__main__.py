@@ -46,7 +46,7 @@ SECTIONS = {
     "backups": "builtin:measure_backups",
     "backup_snapshots": "backup_snapshots:measure",
 }
-SUBSECTIONS = {"ceph_encrypted", "ceph_link", "ceph_aged", "growth", "scaling", "workday"}
+SUBSECTIONS = {"ceph_encrypted", "ceph_link", "ceph_aged", "growth", "scaling", "workday", "backup_snapshots"}
 DIAGNOSTIC_COLUMNS = {
     "Slowest / fastest", "Control plane commits", "For idle volumes that did not move", "Volumes per node",
     "Throttled periods by daemon",
