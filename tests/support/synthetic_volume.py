@@ -55,13 +55,10 @@ class SyntheticSession(VolumeSession):
     """A session that is served by a state machine in the same process."""
 
     def __init__(self) -> None:
-        async def supports_level(level: int, timeout: object) -> bool:
-            return True
-
         caller = SimpleNamespace(now=trio.current_time, sleep=trio.sleep, shield=lambda _: nullcontext())
         cluster: Any = SimpleNamespace(
             caller=caller, nodes=NodeTable(), near=None, forwarding=None, rng=random.Random(1),
-            supports_level=supports_level, new_backoff=lambda: None, new_attempts=lambda: None,
+            new_backoff=lambda: None, new_attempts=lambda: None,
         )  # fmt: skip
         super().__init__(cluster, "synthetic", "bucket", VOLUME)
         self._reader: Any = _Reader()

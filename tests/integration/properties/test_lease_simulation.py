@@ -1,4 +1,4 @@
-"""Node leases never overlap across leaders, with clock drift and mixed releases (`lease_world.py`)."""
+"""Node leases never overlap across leaders, with clock drift (`lease_world.py`)."""
 
 from __future__ import annotations
 

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, cast
 from unittest.mock import patch
 
 from blockstore.admin.node_plan import parse_digest
-from blockstore.admin.upgrade_plan import _parse_version
 from blockstore.client import location
 from blockstore.client.history import choose_snapshot
 from blockstore.codec.checksum import crc32c
@@ -36,6 +35,7 @@ from blockstore.schedules.slots import parse_schedule, parse_time
 from blockstore.sync.file_comparison import MTIME, parse_mtime
 from blockstore.sync.filter_rules import parse_rule
 from blockstore.sync.name_list import decode_lines, parse_name_list
+from blockstore.version import parse_release
 from blockstore_cli.address import is_object_address, parse_object_address, parse_writable_address
 from blockstore_cli.quantities import parse_duration
 from blockstore_cli.timestamps import parse_snapshot_or_time
@@ -364,7 +364,7 @@ def _s3_error() -> FuzzTarget:
 TEXTS = {
     "basic-auth": _basic_auth(),
     "s3-error": _s3_error(),
-    "release": FuzzTarget(lambda data: _parse_version(_text(data)), [b"0.3.1", b"1.10rc2"], tokens=TEXT),
+    "release": FuzzTarget(lambda data: parse_release(_text(data)), [b"0.3.1", b"1.10rc2"], tokens=TEXT),
     "name-list": _name_list(),
     "http-date": _http_date(),
     "rule": _rule(),

@@ -1,46 +1,40 @@
-"""Node leases on a simulated Raft group (`raft_world.py`), with clock drift and a rolling upgrade.
+"""Node leases on a simulated Raft group (`raft_world.py`), with clock drift.
 
 Every leader grants leases continuously to the worst possible holder: its requests arrive instantly, and its
 clock is the slowest allowed. The oracle compares simulated true time. No lease of an earlier term may be
 valid when a new leader considers all of them expired, which is when it could give a volume to another node.
-
-Members of the old release grant full leases, and vote immediately after they step down.
 """
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 
-from blockstore.codec.feature_level import LEVEL
-from blockstore.codec.files.control_record import NodeRecord, Transaction, encode_record
 from blockstore.codec.files.raft_messages import TimeoutNow, encode_message
 from blockstore.config import CLOCK_DRIFT_MAX, ELECTION_SECONDS_MIN, NODE_LEASE_SECONDS
 from blockstore.consensus.election import RaftRole
 from blockstore.consensus.raft import Ready
-from blockstore.control.earlier_leases import EarlierLeases
+from blockstore.control.earlier_leases import find_expiry
 from blockstore.control.liveness import LeaseGranter, LeaseHolder
-from blockstore.control.state.machine import ControlState
-from blockstore.control.state.views import Views, node_key
-from blockstore.ids import NodeId, RequestId, SessionId
+from blockstore.ids import NodeId
 from tests.support.properties.raft_world import RaftModelDisk, RaftWorld, SimRaftMember
 
-OLD_LEVEL = 4
 HOLDER = NodeId(100)
 SLOWEST, FASTEST = 1 - 0.499 * CLOCK_DRIFT_MAX, 1 + 0.499 * CLOCK_DRIFT_MAX
 STEP_SECONDS = 0.02
-STRIKES = ("isolate", "isolate", "members", "upgrade", "restart", "resign", "late transfer", "fail transfer")
-
-
-def record_level(state: ControlState, node: int, level: int) -> None:
-    """Write the record of a node that runs a release with this feature level."""
-    record = NodeRecord(NodeId(node), 1, "host", 1, 2, "", "", b"", (), "", level=level)
-    request = RequestId(SessionId(1), state.revision + 1)
-    state.apply(Transaction(request, (), ((node_key(record.node), encode_record(record)),)))
+STRIKES = (
+    "isolate",
+    "isolate",
+    "members",
+    "late restart",
+    "restart",
+    "resign",
+    "late transfer",
+    "fail transfer",
+)
 
 
 class LeaseMember(SimRaftMember):
-    """A Raft member that grants leases as `Supervisor` does. Its log contains only announcements."""
+    """A Raft member that grants leases as `Supervisor` does."""
 
     world: LeaseWorld
 
@@ -49,79 +43,45 @@ class LeaseMember(SimRaftMember):
         self.rate = world.rng.choice((SLOWEST, FASTEST))
 
     def start(self) -> None:
-        self.is_old = self.me in self.world.old_nodes
-        self.granter, self.earlier = LeaseGranter(), EarlierLeases()
-        self.control, self.n_commands = ControlState(), 0
-        self.views = Views(self.control)
-        for node, level in self.world.first_levels.items():
-            record_level(self.control, node, level)
+        self.granter = LeaseGranter()
         self.is_leader = False
-        self.announced_in = 0  # the last term in which it proposed announcements immediately
         super().start()
 
     def execute(self, ready: Ready) -> None:
         core = self.core
         assert core is not None
-        if self.is_old and self.was_leading and core.leading is None and not core.leader:
-            core.voting._trust_until = 0.0
         super().execute(ready)
-        for _, command in self.state[self.n_commands :]:
-            record_level(self.control, int(command), LEVEL)
-        self.n_commands = len(self.state)
         leads = core.leading is not None and self.applied >= core.leading.first_index
         if leads and not self.is_leader:
-            self.observe()
-            expire_by = self.earlier.expire_by(core.voting.earlier_leases_ended_by)
-            self.granter.on_elected(self.clock(), math.inf if self.is_old else expire_by)
+            self.granter.on_elected(self.clock(), find_expiry(core.voting.earlier_leases_ended_by))
             self.world.on_elected(core.term, (self.granter.expires_at(HOLDER) - self.clock()) / self.rate)
         self.is_leader = leads
         self.grant()
-        if core.leading is not None and self.announced_in != core.term:
-            self.announced_in = core.term
-            self.announce()  # may be applied together with the entry that starts the term
 
     def step(self) -> None:
         core = self.core
         assert core is not None
-        self.observe()
         self.grant()
-        if core.leading is not None and self.applied == core.log.last_index:
-            self.announce()
-        elif self.world.is_eager and core.role is not RaftRole.LEADER:
+        if self.world.is_eager and core.role is not RaftRole.LEADER:
             # Safety must not depend on the election timeouts, only on the refusal to vote.
             core.voting.election_at = min(core.voting.election_at, max(core.voting._trust_until, self.soon()))
 
     def soon(self) -> float:
         return self.clock() + self.world.rng.expovariate(1.0)
 
-    def observe(self) -> None:
-        assert self.core is not None
-        voters = frozenset(self.core.membership.at(self.applied).voters)
-        self.earlier.observe(self.views, voters, self.clock())
-
-    def announce(self) -> None:
-        """Propose the feature level of every upgraded member whose record lacks it."""
-        for member in self.world.live():
-            record = self.views.node(member.me)
-            if member.me not in self.world.old_nodes and (record is None or record.level < LEVEL):
-                self.propose([b"%d" % member.me])
-
     def grant(self) -> None:
         assert self.core is not None
         if self.is_leader and (seconds := self.granter.grant(HOLDER, self.clock(), self.core.lease_until)):
             holder = LeaseHolder()
             holder.on_requested(0.0)
-            holder.on_granted(0.0, NODE_LEASE_SECONDS if self.is_old else seconds, 0)
+            holder.on_granted(0.0, seconds, 0)
             self.world.on_granted(self.core.term, holder.until(0) / SLOWEST)
 
 
 class LeaseWorld(RaftWorld):
     member_type = LeaseMember
 
-    def __init__(self, seed: int, n_voters: int, n_old: int) -> None:
-        nodes = [NodeId(number) for number in range(1, n_voters + 1)]
-        self.old_nodes = set(nodes[:n_old])
-        self.first_levels = {node: OLD_LEVEL if node in self.old_nodes else LEVEL for node in nodes}
+    def __init__(self, seed: int, n_voters: int) -> None:
         self.is_eager = seed % 2 == 1
         self.valid_until: dict[int, float] = {}  # by term: when its last lease expires
         self.waits_until: dict[int, float] = {}  # by term: when its leader considers earlier leases expired
@@ -159,10 +119,9 @@ class LeaseWorld(RaftWorld):
     def _isolate(self, node: NodeId) -> None:
         self.cut = {(a, b) for a in self.nodes for b in self.nodes if (a == node) != (b == node)}
 
-    def _restart_upgraded(self, member: SimRaftMember) -> None:
+    def _restart(self, member: SimRaftMember) -> None:
         if member.core is not None:
             member.crash()
-        self.old_nodes.discard(member.me)
         member.start()
 
     def _fail_transfer(self, leader: SimRaftMember) -> None:
@@ -205,14 +164,14 @@ class LeaseWorld(RaftWorld):
                 self._isolate(leader.me)
             case "late transfer":
                 self._delay_transfer(leader)
-            case "upgrade":  # just after its last grant
+            case "late restart":  # just after its last grant
                 self._isolate(leader.me)
                 self.run_until(self.now + ELECTION_SECONDS_MIN / 2)
                 left = leader.core.lease_until - leader.clock() if leader.core is not None else 0.0
                 self.run_until(self.now + max(0.0, left))
-                self._restart_upgraded(leader)
+                self._restart(leader)
             case "restart":
-                self._restart_upgraded(leader)
+                self._restart(leader)
             case "resign":
                 for _ in range(self.rng.randint(1, 3)):
                     for member in self.live():
@@ -240,6 +199,6 @@ class LeaseWorld(RaftWorld):
 def run_lease_seed(seed: int) -> Counter[str]:
     """Run one seed, and return how many leaders had the short and the long wait."""
     n_voters = (3, 3, 1, 3, 5)[seed % 5]
-    world = LeaseWorld(seed, n_voters, n_old=(0, 1, 2)[seed % 3])
+    world = LeaseWorld(seed, n_voters)
     world.run(20.0)
     return world.waits
