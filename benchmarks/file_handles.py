@@ -26,7 +26,7 @@ from blockstore.api.internal import context_of
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.models.tree import Inode, entry_key
 from blockstore.models.tree_rules import TreeTransaction
-from blockstore.trees.inode_numbers.allocation import allocate_number
+from blockstore.trees.context import allocate_number
 from blockstore.trees.storage import commit
 from blockstore_cli.dev import wait_until_settled
 from tests.support.mounts.file_handles import get_handle, open_handle

@@ -24,7 +24,7 @@ from blockstore.models.tree import (
 from blockstore.models.tree_rules import TreeTransaction
 from blockstore.trees import context
 from blockstore.trees.atomic_write import NewTreeEntry
-from blockstore.trees.inode_numbers.allocation import allocate_number
+from blockstore.trees.context import allocate_number
 from blockstore.trees.storage import commit
 from tests.support.waiting import LIMIT_SECONDS
 

@@ -35,7 +35,7 @@ class Control:
         self.calls["open"] += 1
         if name != "photos":
             raise NotFound(name, "bucket", name)
-        return SimpleNamespace(view=SimpleNamespace(name=name, volume=self.volume))
+        return SimpleNamespace(_view=SimpleNamespace(name=name, volume=self.volume))
 
     async def fetch(self, name, volume, timeout):
         self.calls["fetch"] += 1
