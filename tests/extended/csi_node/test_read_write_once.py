@@ -1,4 +1,4 @@
-"""A `ReadWriteOnce` volume on two nodes, through a node's outage and an upgrade from release 0.3.0."""
+"""A `ReadWriteOnce` volume on two nodes, through a node's outage and an upgrade from the previous release."""
 
 from __future__ import annotations
 
@@ -76,28 +76,23 @@ def test_node_that_returns_after_an_outage_is_fenced(store, options) -> None:
         assert not try_publish(first, tree.name, "new")
 
 
-def test_upgrade_keeps_the_pods_of_a_volume_that_two_nodes_have_staged(store, options) -> None:
-    def write_everywhere() -> None:
-        for pod in pods:
-            pod("os.write(file, b'x'), os.fsync(file)")
-
-    tree, old, pods = store.create_file_tree("upgrade"), released("1756af66"), []
-    with running_node(options, old) as first, running_node(options, old) as second:
+@pytest.mark.parametrize("order", [("plugin", "mounter"), ("mounter", "plugin")], ids="-".join)
+def test_upgrade_keeps_the_pods_and_the_lock_of_a_node(store, options, order) -> None:
+    write = "os.write(file, b'x'), os.fsync(file)"
+    tree, old = store.create_file_tree(f"upgrade-{order[0]}"), released("f5adc197")
+    with running_node(options, old) as first, running_node(options) as second:
         for node in (first, second):
             node.stage(tree.name, ONCE)
-            pods.append(node.start_pod(node.publish(tree.name, "pod", ONCE)))
-            pods[-1]("os.fsync(file := os.open('file', os.O_WRONLY | os.O_CREAT | os.O_APPEND))")
-        for node, processes in ((first, ("plugin", "mounter")), (second, ("mounter", "plugin"))):
-            for name in processes:
-                process = getattr(node, name)
-                restart(process, process.command[len(old) :])
-                node.publish(tree.name, "pod", ONCE)
-                if name == processes[0]:
-                    node.publish(tree.name, "during", ONCE)
-                write_everywhere()
-        assert not try_publish(second, tree.name, "after")
-        first.publish(tree.name, "after", ONCE)
+        pod = first.start_pod(first.publish(tree.name, "pod", ONCE))
+        pod("os.fsync(file := os.open('file', os.O_WRONLY | os.O_CREAT | os.O_APPEND))")
+        for name in order:
+            process = getattr(first, name)
+            restart(process, process.command[len(old) :])
+            first.publish(tree.name, "pod", ONCE)
+            first.publish(tree.name, f"after-{name}", ONCE)
+            pod(write)
+            assert not try_publish(second, tree.name, "pod")
         restart(first.mounter, [*old, *first.mounter.command])  # The older release must read the records.
-        write_everywhere()
-        assert tree.read("file") == b"x" * 10
+        pod(write)
+        assert tree.read("file") == b"xxx"
         assert tree.check() == ([], 0)

@@ -5,7 +5,7 @@
 
 Each write is a line in DIRECTORY/NAME once it is acknowledged: `object`, `version` (of an object that is
 written again and again), `block`, `snapshot` or `clone`, and a number. Every byte follows from NAME and the
-number, so nothing else is remembered. Only what 7dafc12 has too is imported.
+number, so nothing else is remembered. The previous release must have every name that is imported.
 The fragments of a chunk take 64 MiB each, however small it is, so the policies are frugal.
 """
 

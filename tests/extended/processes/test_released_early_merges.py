@@ -20,7 +20,9 @@ from tests.support.processes.release import CURRENT_SOURCE, released
 from tests.support.processes.released_scripts import CREATE_SINGLE_NODE, RUN_COMMANDS
 from tests.support.waiting import LIMIT_SECONDS
 
-RELEASE = "69d78c8f"
+CLIENT_COMMIT = "69d78c8f"
+"""The last release that does not know the owner's advice about spans."""
+NODE_COMMIT = "f5adc197"
 
 RUN_SCRIPTS = """
 import json, sys
@@ -57,7 +59,7 @@ with blockstore.connect(location, credentials=credentials) as store:
 def run_released():
     """Return a function that runs a script under the release. All calls share a process to save imports."""
     command = [
-        *released(RELEASE),
+        *released(CLIENT_COMMIT),
         f"BLOCKSTORE_BACKUP_PASSPHRASE={SECRET}",
         sys.executable,
         "-c",
@@ -80,7 +82,7 @@ def start_site(tmp_path, monkeypatch):
     monkeypatch.setattr(span_advice, "ADVICE_SECONDS", 0)
 
     def start(name, *, is_released):
-        prefix = released(RELEASE) if is_released else CURRENT_SOURCE
+        prefix = released(NODE_COMMIT) if is_released else CURRENT_SOURCE
         subprocess.run([*prefix, sys.executable, "-c", CREATE_SINGLE_NODE, tmp_path / name], check=True)
         cluster = LocalCluster.open(tmp_path / name)
         [node] = cluster.nodes

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -9,37 +10,54 @@ from contextlib import ExitStack
 import pytest
 
 import blockstore
-from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_SITES
+from blockstore.codec.feature_level import LEVEL_MIN, RELEASE_MIN
 from blockstore.daemon.local_cluster import LocalCluster
+from blockstore.ids import KiB, MiB
 from tests.support.processes.release import CURRENT_SOURCE, released
 from tests.support.processes.released_scripts import CREATE_SINGLE_NODE
-from tests.support.waiting import LIMIT_SECONDS, wait_until
+from tests.support.processes.teams import connect
+from tests.support.waiting import LIMIT_SECONDS, wait_for, wait_until
+
+PREVIOUS_COMMIT = "f5adc197"
+OUTDATED_COMMIT = "69d78c8f"
+
+RUN_STATEMENTS = """
+import random, sys, blockstore
+with blockstore.connect(sys.argv[1], credentials=sys.argv[2]) as store:
+    for statement in sys.argv[3:]:
+        exec(statement)
+"""
 
 
-def start_sites(stack, tmp_path, prefixes):
-    clusters, stores = {}, {}
-    for site, prefix in prefixes.items():
-        subprocess.run([*prefix, sys.executable, "-c", CREATE_SINGLE_NODE, tmp_path / site], check=True)
-        cluster = clusters[site] = LocalCluster.open(tmp_path / site)
-        [node] = cluster.nodes
-        node.wrapper = prefix
-        stack.callback(node.kill)
-        node.start(LIMIT_SECONDS)
-        stores[site] = stack.enter_context(
-            blockstore.connect(cluster.location, credentials=cluster.credentials)
-        )
-        stores[site].create_credential("peer", "mirror", tmp_path / f"{site}.pem")
-    return clusters, stores
+def start_site(stack, directory, prefix):
+    subprocess.run([*prefix, sys.executable, "-c", CREATE_SINGLE_NODE, directory], check=True)
+    cluster = LocalCluster.open(directory)
+    [node] = cluster.nodes
+    node.wrapper = prefix
+    stack.callback(node.kill)
+    node.start(LIMIT_SECONDS)
+    return cluster
+
+
+def upgrade_site(stack, cluster):
+    """Restart the site's node under the current release, and return its store."""
+    [node] = cluster.nodes
+    node.stop()
+    node.wrapper = CURRENT_SOURCE
+    node.start(LIMIT_SECONDS)
+    return stack.enter_context(connect(cluster))
+
+
+def run_outdated(cluster, *statements):
+    """Execute statements about `store` in a client of release 0.5.1."""
+    program = [*released(OUTDATED_COMMIT), sys.executable, "-c", RUN_STATEMENTS]
+    subprocess.run([*program, cluster.location, cluster.credentials, *statements], check=True)
 
 
 @pytest.mark.parametrize("old", ["berlin", "munich"])
-@pytest.mark.parametrize(
-    ("commit", "level"), [("1756af66", 5), ("198fc47d", 6), ("69d78c8f", 7), ("f5adc197", 8)]
-)
-def test_copy_switchover_forced_promotion_and_failback(tmp_path, old, commit, level):
+def test_copy_switchover_forced_promotion_and_failback(tmp_path, old):
     new = "munich" if old == "berlin" else "berlin"
-    prefixes = {old: released(commit), new: CURRENT_SOURCE}
-    limited = old if level < LEVEL_WITH_SITES else None  # This site has no `--all` and copies no settings.
+    prefixes = {old: released(PREVIOUS_COMMIT), new: CURRENT_SOURCE}
 
     def run(site, command):
         options = ["--store", clusters[site].location, "--credentials", clusters[site].credentials]
@@ -47,7 +65,7 @@ def test_copy_switchover_forced_promotion_and_failback(tmp_path, old, commit, le
         subprocess.run([*program, *command.split(), *options], check=True)
 
     def change(site, command):
-        run(site, f"mirror {command} {'photos' if site == limited else '--all'}")
+        run(site, f"mirror {command} --all")
 
     def expect_copy(source, target, name, quota):
         primary, mirror = stores[source].bucket("photos"), stores[target].bucket("photos")
@@ -55,16 +73,17 @@ def test_copy_switchover_forced_promotion_and_failback(tmp_path, old, commit, le
         primary.put(name, name.encode())
         wait_until(lambda: name in [info.name for info in mirror.list()])
         assert (mirror.get(name), mirror.role()) == (name.encode(), "mirror")
-        if target == limited:
-            mirror.set_quota(quota)
-        elif target == old:  # Only its own job copies settings, which it does after the data.
+        if target == old:  # Only its own job copies settings, which it does after the data.
             wait_until(lambda: mirror.usage().quota_bytes == quota)
         assert stores[new].sync_mirror("photos").differing_settings == ()
         assert mirror.usage() == primary.usage()
 
     with ExitStack() as stack:
-        clusters, stores = start_sites(stack, tmp_path, prefixes)
-        assert stores[old].status().level == level
+        clusters = {site: start_site(stack, tmp_path / site, prefix) for site, prefix in prefixes.items()}
+        stores = {site: stack.enter_context(connect(cluster)) for site, cluster in clusters.items()}
+        for site, store in stores.items():
+            store.create_credential("peer", "mirror", tmp_path / f"{site}.pem")
+        assert stores[old].status().level == LEVEL_MIN
         stores["berlin"].create_bucket("photos")
         for site, peer in (("munich", "berlin"), ("berlin", "munich")):
             stores[site].add_peer(peer, clusters[peer].location, credentials=tmp_path / f"{peer}.pem")
@@ -72,7 +91,7 @@ def test_copy_switchover_forced_promotion_and_failback(tmp_path, old, commit, le
         change("munich", "sync")
         expect_copy("berlin", "munich", "copied", 10_000)
         problems = [(problem.code, problem.subject) for problem in stores[new].check_mirrors().problems]
-        assert (("unchecked", "access-keys") in problems) == bool(limited)
+        assert ("unchecked", "access-keys") not in problems
 
         change("berlin", "demote")
         change("munich", "promote")
@@ -86,28 +105,48 @@ def test_copy_switchover_forced_promotion_and_failback(tmp_path, old, commit, le
         assert len(list(stores["berlin"].bucket("photos").list())) == 4
 
 
-def test_released_mirror_receives_current_objects_and_the_history_after_its_upgrade(tmp_path):
-    with ExitStack() as stack:
-        clusters, stores = start_sites(stack, tmp_path, {"new": CURRENT_SOURCE, "old": released("1756af66")})
-        source = stores["new"].create_bucket("vault")
-        source.set_lock(mode="compliance", days=1)
-        first = source.put("key", b"first").sequence
-        for site, peer in (("old", "new"), ("new", "old")):
-            stores[site].add_peer(peer, clusters[peer].location, credentials=tmp_path / f"{peer}.pem")
-            stores[site].add_mirror("vault", peer=peer, every=1)
-        mirror = stores["old"].bucket("vault")
-        wait_until(lambda: mirror.exists("key"))
-        source.put("key", b"second")
-        wait_until(lambda: mirror.get("key") == b"second")
-        wait_until(lambda: stores["new"].mirrors()[0].omits_versions)
-        assert "versions" in [problem.code for problem in stores["new"].check_mirrors().problems]
+def test_mirroring_pauses_until_an_outdated_site_is_upgraded(tmp_path):
+    names, large, later_bytes = ("photos", "forced"), random.Random(1).randbytes(4 * MiB), 200 * KiB
 
-        [node] = clusters["old"].nodes
-        node.kill()
-        node.wrapper = CURRENT_SOURCE
-        node.start(LIMIT_SECONDS)
-        wait_until(
-            lambda: stores["old"].status().level == LEVEL and not stores["new"].mirrors()[0].omits_versions
+    def wait_for_status(is_expected):
+        return wait_for(lambda: next(each for each in munich.mirrors() if each.name == "photos"), is_expected)
+
+    with ExitStack() as stack:
+        source, target = (
+            start_site(stack, tmp_path / site, released(OUTDATED_COMMIT)) for site in ("berlin", "munich")
         )
-        wait_until(lambda: len(list(mirror.versions())) == 2)
-        assert (mirror.get("key", version=first), mirror.versioning()) == (b"first", source.versioning())
+        (tmp_path / "large").write_bytes(large)
+        run_outdated(
+            source,
+            f"store.create_credential('peer', 'mirror', '{tmp_path}/berlin.pem')",
+            *(
+                f"store.create_bucket('{name}').put('large', open('{tmp_path}/large', 'rb'))"
+                for name in names
+            ),
+        )
+        run_outdated(
+            target,
+            f"store.add_peer('berlin', '{source.location}', credentials='{tmp_path}/berlin.pem')",
+            *(f"store.add_mirror('{name}', peer='berlin', every=1)" for name in names),
+            *(f"store.sync_mirror('{name}')" for name in names),
+        )
+
+        munich = upgrade_site(stack, target)
+        photos, forced = map(munich.bucket, names)
+        run_outdated(
+            source, f"store.bucket('photos').put('later', random.Random(2).randbytes({later_bytes}))"
+        )
+        paused = wait_for_status(lambda status: f"a release before {RELEASE_MIN}" in (status.error or ""))
+        with pytest.raises(blockstore.InvalidRequest, match=f"a release before {RELEASE_MIN}"):
+            munich.sync_mirror("photos")
+        assert [info.name for info in photos.list()] == ["large"]
+        munich.promote("forced", force=True)
+        forced.put("after", b"promotion")
+        assert (forced.role(), forced.get("large")) == ("primary", large)
+
+        upgrade_site(stack, source)
+        wait_until(lambda: photos.exists("later"))
+        resumed = wait_for_status(lambda status: status.error is None)
+        assert 0 < resumed.copied_bytes - paused.copied_bytes < len(large)
+        assert photos.read_many(["large", "later"]) == [large, random.Random(2).randbytes(later_bytes)]
+        assert (forced.role(), forced.get("after")) == ("primary", b"promotion")

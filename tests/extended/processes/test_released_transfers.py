@@ -1,4 +1,4 @@
-"""Large transfers work between every release and this one, in both roles, and with ordinary TLS."""
+"""Large transfers work with released clients, with a node of the previous release, and with ordinary TLS."""
 
 import random
 import socket
@@ -32,13 +32,11 @@ def test_released_client(cluster, tmp_path, commit):
         assert bucket.get("a") == (tmp_path / "received").read_bytes() == VALUE
 
 
-@pytest.mark.parametrize("commit", RELEASES)
-def test_released_node(tmp_path, commit, monkeypatch):
-    subprocess.run(
-        [*released(commit), sys.executable, "-c", CREATE_SINGLE_NODE, tmp_path / "lab"], check=True
-    )
+def test_released_node(tmp_path, monkeypatch):
+    previous = released("f5adc197")
+    subprocess.run([*previous, sys.executable, "-c", CREATE_SINGLE_NODE, tmp_path / "lab"], check=True)
     with LocalCluster.open(tmp_path / "lab") as cluster:
-        cluster.nodes[0].wrapper = released(commit)
+        cluster.nodes[0].wrapper = previous
         cluster.start()
         monkeypatch.setenv("BLOCKSTORE_REMOTE", "1")
         with blockstore.connect(cluster.location, credentials=cluster.credentials) as store:

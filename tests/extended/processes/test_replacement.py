@@ -180,11 +180,7 @@ def test_new_client_skips_a_seed_at_which_a_replacement_is_joining(
 
     async def join() -> None:
         async with reachability.serve_token("127.0.0.1", [port], token):
-            with monkeypatch.context() as patch:
-                patch.setattr(reachability, "SILENCE_SECONDS", LIMIT_SECONDS)
-                await trio.to_thread.run_sync(connect)
-            async with await trio.open_tcp_stream("127.0.0.1", port) as released_checker:
-                assert await released_checker.receive_some() == token
+            await trio.to_thread.run_sync(connect)
 
     monkeypatch.setattr(reachability, "SECONDS_MAX", LIMIT_SECONDS)
     with LocalCluster.create(tmp_path / "lab", 1) as cluster:

@@ -1,4 +1,4 @@
-"""Rolling upgrade from the first and the latest release, with clients of both releases running.
+"""Rolling upgrade from the previous release, with clients of both releases running.
 
 The test fails if the current release writes a new format before all nodes understand it. No client may get an
 error, and both releases must read back every acknowledged write.
@@ -14,17 +14,14 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-import pytest
-
 import blockstore
 from blockstore.admin.upgrade_plan import UpgradePlan, plan_upgrade
-from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_VOLUME_SETTINGS, LEVELS
+from blockstore.codec.feature_level import LEVEL, LEVEL_MIN, LEVELS, RELEASE_MIN
 from blockstore.codec.files.control_record import decode_snapshot
 from blockstore.control.member_list import MEMBERS_FILES
 from blockstore.control.state.machine import ControlState
 from blockstore.control.state.views import Views
 from blockstore.daemon.local_cluster import LocalCluster, LocalNode
-from blockstore.errors import InvalidRequest
 from blockstore.version import RELEASE
 from blockstore_cli.dev import wait_until_settled
 from tests.support.processes.release import CURRENT_SOURCE, released
@@ -37,14 +34,8 @@ WRITES = 15
 """The number of writes that each client must complete after each cluster change."""
 
 
-@pytest.mark.parametrize(
-    ("commit", "version", "level"),
-    [("7dafc12", "0.1.0", 0), ("198fc47d", "0.4.0", 6), ("69d78c8f", "0.5.1", 7), ("f5adc197", "0.6.0", 8)],
-)
-def test_nodes_are_replaced_one_by_one_while_clients_of_both_releases_write(
-    tmp_path: Path, commit: str, version: str, level: int
-) -> None:
-    before, ack_log = released(commit), tmp_path / "told"
+def test_nodes_are_replaced_one_by_one_while_clients_of_both_releases_write(tmp_path: Path) -> None:
+    before, ack_log = released("f5adc197"), tmp_path / "told"
     ack_log.mkdir()
     subprocess.run([*before, sys.executable, "-c", CREATE_CLUSTER, tmp_path / "lab", "4"], check=True)
     cluster = LocalCluster.open(tmp_path / "lab")
@@ -71,22 +62,20 @@ def test_nodes_are_replaced_one_by_one_while_clients_of_both_releases_write(
                 replace(cluster, node, release)
                 older.wait_for_writes()
                 newer.wait_for_writes()
-            assert views(first).common_level() == level
+            assert views(first).common_level() == LEVEL_MIN
             assert wait_for_plan(cluster).old == (last.node,)
             move_leadership_from(cluster, last, via=first)  # The leader's release writes the status.
             with blockstore.connect(f"tcp://{first.address}", credentials=cluster.credentials) as store:
                 [differ] = wait_for(
                     lambda: [fact for fact in store.status().facts if fact.code == "releases-differ"],
                     lambda facts: any(
-                        re.search(rf"{re.escape(version)} on node {last.node}\b", fact.what) for fact in facts
+                        re.search(rf"{re.escape(RELEASE_MIN)} on node {last.node}\b", fact.what)
+                        for fact in facts
                     ),
                 )
-            if level < LEVEL_WITH_VOLUME_SETTINGS:
-                for node in (first, last):
-                    assert_new_settings_are_refused(cluster, node)
-            assert LEVELS[level + 1] in differ.doing  # This feature waits for the last old node.
+            assert LEVELS[LEVEL_MIN + 1] in differ.doing  # This feature waits for the last old node.
             with blockstore.connect(f"tcp://{last.address}", credentials=cluster.credentials) as store:
-                # A node of 0.1.0 drops the new node's feature level from the record.
+                # The old node must keep the new node's feature level in the record that it rewrites.
                 store.move_node(first.node, ["elsewhere"])
             replace(cluster, last, CURRENT_SOURCE)
             wait_until(lambda: views(first).common_level() == LEVEL)
@@ -105,20 +94,6 @@ def test_nodes_are_replaced_one_by_one_while_clients_of_both_releases_write(
             subprocess.run(command(cluster, release, "check", ack_log), check=True)
     for node in cluster.nodes:
         assert "put_back" not in node.log.read_text(), "no node may be mistaken for a restored copy"
-
-
-def assert_new_settings_are_refused(cluster: LocalCluster, via: LocalNode) -> None:
-    """Assert that quotas, rules and disk classes are refused with a message that names the cause."""
-    with blockstore.connect(f"tcp://{via.address}", credentials=cluster.credentials) as store:
-        bucket = store.create_bucket("settings", exist_ok=True)
-        bucket.put("x", b"1")
-        with pytest.raises(InvalidRequest, match=r"older release .* quotas\. Upgrade all nodes"):
-            bucket.set_quota(objects=5)
-        with pytest.raises(InvalidRequest, match=r"older release .* expiry rules\. Upgrade all nodes"):
-            bucket.set_rules([blockstore.Expiry(days=1)])
-        with pytest.raises(InvalidRequest, match=r"older release .* disk classes\. Upgrade all nodes"):
-            store.change_policy("settings", "replicated(3,class=hdd)")
-        assert bucket.rules() == []
 
 
 def replace(cluster: LocalCluster, node: LocalNode, release: tuple[str, ...]) -> None:

@@ -11,12 +11,10 @@ import pytest
 
 import blockstore
 from blockstore.backup.store_backup import open_with_key
-from blockstore.daemon.local_cluster import LocalCluster
 from tests.integration.processes.test_scopes import nbd_over_tls, repository  # noqa: F401
 from tests.support.command_line import command  # noqa: F401
 from tests.support.nbd.harness import NbdRejected
 from tests.support.processes.release import released
-from tests.support.processes.released_scripts import CREATE_SINGLE_NODE
 from tests.support.processes.teams import certify, connect
 
 RELEASES = ("7dafc12", "199d93c", "5685fc84", "1756af66", "198fc47d", "69d78c8f")
@@ -88,34 +86,6 @@ async def test_released_nbd_gateway_refuses_a_scope(cluster, vision, tmp_path):
         with pytest.raises(NbdRejected, match="Upgrade"):
             await client.option(3)
         await client.stream.transport_stream.aclose()
-
-
-def test_released_node_prevents_scopes_but_not_backups(command, repository, tmp_path):
-    prefix, (location, key) = released(RELEASES[-1]), repository
-    subprocess.run([*prefix, sys.executable, "-c", CREATE_SINGLE_NODE, tmp_path / "lab"], check=True)
-    with LocalCluster.open(tmp_path / "lab") as older:
-        older.nodes[0].wrapper = prefix
-        older.start()
-        with pytest.raises(blockstore.InvalidRequest, match="older release"):
-            certify(older, tmp_path, "vision", "vision-*")
-        assert not (tmp_path / "vision.pem").exists()
-        writer = certify(older, tmp_path, "writer")
-        with connect(older, writer) as store:
-            store.create_bucket("photos")
-        command(
-            "backup", "run", location, "--key-file", key, "--store", older.location, "--credentials", writer
-        )
-        command(
-            "credential",
-            "revoke",
-            "writer",
-            "--yes",
-            "--store",
-            older.location,
-            "--credentials",
-            older.credentials,
-        )
-    assert [each.names for each in open_with_key(str(location), key).sets()] == [("photos",)]
 
 
 def test_released_node_cannot_join_a_cluster_with_scopes(cluster, vision, tmp_path):

@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+from dataclasses import replace
 
 import pytest
 
 import blockstore
-from blockstore.control.state.views import Views
+from blockstore.backup import plan
+from blockstore.backup.plan import BackupPlan
 from blockstore.ids import MiB
 from tests.support.backup.own_store import repository, run_released, select_store, store
 from tests.support.command_line import command
@@ -76,11 +78,12 @@ def test_backup_does_not_read_a_value_whose_metadata_alone_changed(command, stor
     assert (result["changed"], result["read_bytes"]) == (1, 0)
 
 
-def test_backups_read_everything_until_one_completes_at_level_5(command, store, repository, monkeypatch):
+def test_backups_read_everything_until_one_is_exact(command, store, repository, monkeypatch):
+    """Releases before 0.3.0 wrote inexact versions."""
     _, relabel = create_image(store, "tree")
     relabel(1)
-    with monkeypatch.context() as upgrading:
-        upgrading.setattr(Views, "common_level", lambda _: 4)
+    with monkeypatch.context() as patch:
+        patch.setattr(plan, "BackupPlan", lambda *fields: replace(BackupPlan(*fields), exact=False))
         back_up(command, repository)
         relabel(2)
         assert back_up(command, repository)["read_bytes"] >= len(image(2))

@@ -5,9 +5,7 @@ from __future__ import annotations
 import pytest
 
 import blockstore
-from blockstore.control.state.views import Views
 from blockstore.ids import MiB
-from blockstore.trees.inode_numbers import allocation
 from tests.support.backup.own_store import repository, run_released, run_released_python, select_store, store
 from tests.support.command_line import command
 
@@ -63,9 +61,7 @@ def assert_new_files_are_safe(store):
     assert store.file_tree("home").check() == ([], 0)
 
 
-@pytest.mark.parametrize("level", [4, 5])
-def test_new_files_do_not_damage_a_rebuilt_tree(command, store, repository, monkeypatch, level):
-    monkeypatch.setattr(Views, "common_level", lambda _: level)
+def test_new_files_do_not_damage_a_rebuilt_tree(command, store, repository):
     back_up_tree(command, store, repository)
     command("backup", "rebuild", repository, "--yes")
     assert_new_files_are_safe(store)
@@ -96,9 +92,7 @@ def restored_by_release(command, repository, tmp_path):
     return tmp_path / "store"
 
 
-@pytest.mark.parametrize("level", [4, 5])
-def test_a_tree_that_a_release_restored_becomes_safe(restored_by_release, monkeypatch, level):
-    monkeypatch.setattr(Views, "common_level", lambda _: level)
+def test_a_tree_that_a_release_restored_becomes_safe(restored_by_release):
     with blockstore.open(restored_by_release) as store:
         assert_new_files_are_safe(store)
 
@@ -107,16 +101,6 @@ def test_a_released_command_restores_a_new_backup_safely(command, store, reposit
     back_up_tree(command, store, repository)
     run_released("backup", "rebuild", repository, "--yes")
     assert_new_files_are_safe(store)
-
-
-def test_a_restore_that_cannot_skip_far_enough_writes_nothing(command, store, repository, monkeypatch):
-    back_up_tree(command, store, repository)
-    store.create_file_tree("other").write("/kept", b"1")
-    monkeypatch.setattr(Views, "common_level", lambda _: 4)
-    monkeypatch.setattr("blockstore.client.cluster.ClusterSession.level", 4)
-    monkeypatch.setattr(allocation, "EMPTY_COMMITS_MAX", 5)
-    command("backup", "restore", repository, "home:", "other:", "--yes", code=64)
-    assert store.file_tree("other").listdir("/") == ["kept"]
 
 
 def test_check_reports_and_separates_files_that_share_an_inode(command, restored_by_release):

@@ -1,4 +1,4 @@
-"""Released clients use volumes whose policy names machines, a domain that they cannot parse."""
+"""Released clients use volumes whose policy names machines or a disk class, without changing that policy."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from blockstore.daemon.local_cluster import LocalCluster
 from blockstore_cli.dev import wait_until_settled
 from tests.support.processes.release import released
 
-ON_MACHINES = "replicated(3,domain=machine)"
+RELEASES = ("69d78c8f", "f5adc197")
 
 OLDER_CLIENT = """
 import sys
@@ -30,15 +30,32 @@ with blockstore.connect(sys.argv[1]) as store:
 """
 
 
+def run_released_clients(cluster: LocalCluster, store: blockstore.Store) -> set[str]:
+    """Let each release use the bucket `photos`, and return the policies that the store then reports."""
+    bucket = store.bucket("photos")
+    bucket.put("new", b"n" * 1_000_000)
+    for commit in RELEASES:
+        command = [*released(commit), sys.executable, "-c", OLDER_CLIENT, cluster.location, commit]
+        subprocess.run(command, check=True)
+        assert bucket.get(commit) == b"o" * 1_000_000
+    views = (*store.buckets(), *store.status().volumes)
+    return {bucket.policy, store.bucket("photos").policy, *(view.policy for view in views)}
+
+
 def test_released_clients_read_and_write(tmp_path: Path) -> None:
     with LocalCluster.create(tmp_path / "lab", 4, security="plain", n_machines=3) as cluster:
         wait_until_settled(cluster)
         with blockstore.connect(cluster.location) as store:
-            bucket = store.create_bucket("photos")
-            bucket.put("new", b"n" * 1_000_000)
-            for commit in ("7dafc12", "199d93c", "5685fc84", "1756af66", "198fc47d", "69d78c8f", "f5adc197"):
-                command = [*released(commit), sys.executable, "-c", OLDER_CLIENT, cluster.location, commit]
-                subprocess.run(command, check=True)
-                assert bucket.get(commit) == b"o" * 1_000_000
-            views = (*store.buckets(), *store.status().volumes)
-            assert {bucket.policy, store.bucket("photos").policy, *(v.policy for v in views)} == {ON_MACHINES}
+            store.create_bucket("photos")
+            assert run_released_clients(cluster, store) == {"replicated(3,domain=machine)"}
+
+
+def test_released_clients_keep_a_disk_class(tmp_path: Path) -> None:
+    with (
+        LocalCluster.create(tmp_path / "lab", 1, security="plain") as cluster,
+        blockstore.connect(cluster.location) as store,
+    ):
+        store.set_disk_class(1, "hdd")
+        policy = store.create_bucket("photos", policy="replicated(1,class=hdd)").policy
+        assert "class=hdd" in policy
+        assert run_released_clients(cluster, store) == {policy}

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import random
-import subprocess
-import sys
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,10 +12,7 @@ from blockstore.client.value_source import BytesSource
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.ids import MiB
 from blockstore.objects import part_writer, write_buffer
-from blockstore_cli.dev import wait_until_settled
 from tests.api.objects.test_streamed_files import count_hidden
-from tests.support.processes.release import released
-from tests.support.processes.released_scripts import CREATE_SINGLE_NODE
 from tests.support.waiting import LIMIT_SECONDS
 
 DATA = random.Random(1).randbytes(8 * MiB + 7)
@@ -54,19 +48,3 @@ def test_file_completes_after_its_owner_is_killed(
             assert not bucket.exists("a", timeout=120)
         assert bucket.get("a", timeout=120) == DATA
         assert not bucket._run(count_hidden)
-
-
-def test_released_node_gets_a_single_put(tmp_path: Path) -> None:
-    before = released("5685fc84")
-    subprocess.run([*before, sys.executable, "-c", CREATE_SINGLE_NODE, tmp_path / "lab"], check=True)
-    with LocalCluster.open(tmp_path / "lab") as cluster:
-        cluster.nodes[0].wrapper = before
-        cluster.start()
-        wait_until_settled(cluster)
-        with blockstore.connect(cluster.location, credentials=cluster.credentials) as store:
-            bucket = store.create_bucket("b")
-            with bucket.open("a", "wb") as file:
-                file.write(DATA[:10])
-                file.write(DATA[10:])
-                assert not bucket._run(count_hidden)
-            assert bucket.get("a") == DATA

@@ -96,18 +96,13 @@ class Session:
     def __init__(self, world, gateway=None):
         self._world, self._gateway, self.is_dead = world, gateway, False
         caller = SimpleNamespace(now=trio.current_time, sleep=trio.sleep)
-        self.cluster = SimpleNamespace(
-            caller=caller, rng=world.rng, cluster_id="store", supports_level=self._supports_level
-        )
+        self.cluster = SimpleNamespace(caller=caller, rng=world.rng, cluster_id="store")
 
     def step(self):
         if self._gateway is not None and self._world.chance(0.01):
             self.is_dead = True
         if self.is_dead:
             raise Crash
-
-    async def _supports_level(self, *_):
-        return True
 
     async def _travel(self):
         await self._world.pause(0.05)

@@ -258,23 +258,6 @@ def test_last_copies_need_accept_loss() -> None:
     run_disk_scenario(scenario, policy="replicated(1)")
 
 
-def test_older_cluster_refuses_removal_and_fences_with_missing_disks(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario(client: DiskScenario) -> None:
-        cluster = client.cluster
-        cluster.unmount(2)
-        await client.wait_for_fact("disk-missing")
-        node = cluster.daemon_of(2)
-        monkeypatch.setattr(type(node.control.views), "common_level", lambda _: 4)
-        with pytest.raises(InvalidRequest, match="Upgrade all nodes"):
-            await client.store.remove_disk(1, 2)
-        with pytest.raises(DiskFailed):
-            await node.network.channel(node.backend.address).call(
-                Fence(client.bucket._view.volume, 9, ()), (), node.backend.clock.now() + 5
-            )
-
-    run_disk_scenario(scenario)
-
-
 @pytest.mark.parametrize("seed", [1, 2])
 def test_random_disk_changes_with_crashes(seed: int) -> None:
     run_random_disk_changes(seed)

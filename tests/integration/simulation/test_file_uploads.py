@@ -15,8 +15,7 @@ from tests.support.simulation.scenario import SimScenario, run
 def test_upload_survives_failovers_and_a_long_pause() -> None:
     async def script(case: SimScenario) -> None:
         uploads = FileUploads(case.store._session("x", "bucket"), trio.current_time)
-        upload = await uploads.try_begin("file")
-        assert upload is not None
+        upload = await uploads.begin_file("file")
         values = [random_bytes(200 * KiB + index) for index in range(5)]
         parts = []
 
@@ -43,16 +42,13 @@ def test_only_uploads_without_a_recent_part_expire() -> None:
     async def script(case: SimScenario) -> None:
         clock = case.cluster.nodes[0].machine.clock
         uploads = FileUploads(case.store._session("x", "bucket"), clock.wall)
-        dead, slow = await uploads.try_begin("dead"), await uploads.try_begin("slow")
-        assert dead is not None
-        assert slow is not None
+        dead, slow = await uploads.begin_file("dead"), await uploads.begin_file("slow")
         data = memoryview(random_bytes(KiB))
         lost = await uploads.store_part(dead, 1, data)
         clock.set_wall(ABANDONED_AFTER_SECONDS - 60)
         part = await uploads.store_part(slow, 10_001, data)
         clock.set_wall(120)
-        latest = await uploads.try_begin("latest")
-        assert latest is not None
+        latest = await uploads.begin_file("latest")
         assert set(await hidden_keys(case)) == {slow.keys.upload, part.key, latest.keys.upload}
         with pytest.raises(PreconditionFailed):
             await uploads.commit(dead, [lost], None, is_new=True)
@@ -75,8 +71,7 @@ def test_one_wrong_clock_does_not_expire_a_live_upload(wrong: str, n_days: int) 
         clock = case.cluster.nodes[0].machine.clock
         start = clock.wall()
         writer, cleaner = uploads_of("writer"), uploads_of("cleaner")
-        upload = await writer.try_begin("file")
-        assert upload is not None
+        upload = await writer.begin_file("file")
         if wrong == "node":
             clock.set_wall(n_days * 86_400)
         assert not await cleaner.clear(ABANDONED_AFTER_SECONDS)
@@ -91,8 +86,7 @@ def test_one_wrong_clock_does_not_expire_a_live_upload(wrong: str, n_days: int) 
 def test_replaced_part_is_neither_read_nor_joined() -> None:
     async def script(case: SimScenario) -> None:
         uploads = FileUploads(case.store._session("x", "bucket"), trio.current_time)
-        upload = await uploads.try_begin("file")
-        assert upload is not None
+        upload = await uploads.begin_file("file")
         part = await uploads.store_part(upload, 1, memoryview(b"mine"))
         await uploads.store_part(upload, 1, memoryview(b"late"))
         with pytest.raises(Corrupt):

@@ -52,21 +52,12 @@ def test_no_machine_sends_a_byte_twice(policy, n_nodes):
     run(script, policy, n_nodes)
 
 
-@pytest.mark.parametrize("cause", ["setting", "older node"])
-def test_client_sends_directly(monkeypatch, cause):
-    if cause == "setting":
-        monkeypatch.setenv("BLOCKSTORE_FORWARD", "0")
-    else:
-        monkeypatch.setattr("blockstore.client.cluster.LEVEL_WITH_FORWARDING", 99)
+def test_client_sends_directly(monkeypatch):
+    monkeypatch.setenv("BLOCKSTORE_FORWARD", "0")
 
     async def script(slow):
         slow.limit()
         assert await count_copies(slow, DATA[:MiB]) > 3
-        monkeypatch.undo()
-        if cause == "older node":
-            cluster = slow.bucket._session.cluster
-            await cluster.fetch_view("", cluster.caller.now() + 5)
-            assert await count_copies(slow, DATA[:MiB]) < LARGE_COST_MAX
 
     run(script)
 

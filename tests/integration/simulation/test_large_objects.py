@@ -9,7 +9,6 @@ import pytest
 import trio
 
 from blockstore import aio
-from blockstore.client.cluster import ClusterSession
 from blockstore.client.value_source import BytesSource
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.messages import ANY, ListKeys, Lookup, LookupMany
@@ -17,7 +16,6 @@ from blockstore.codec.segments import STAGED, is_segmented
 from blockstore.errors import InvalidRequest, PreconditionFailed
 from blockstore.ids import KiB
 from blockstore.models.bucket import crc_of_etag
-from blockstore.objects.multipart import MultipartUploads
 from blockstore.objects.streaming import put_pieces
 from tests.integration.simulation.test_uploads import (
     PIECE,
@@ -197,39 +195,6 @@ def test_size_limit_is_enforced_before_or_at_the_first_excess_byte() -> None:
         await case.bucket.put("new", Pipe(LARGE[:limit]))
 
     run("replicated(1)", 1, script, SMALL_LIMITS | {"VALUE_BYTES_MAX": limit})
-
-
-def test_cluster_without_segments_refuses_the_first_excess_piece_or_part(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    async def supports_level(_: ClusterSession, level: int, timeout: object) -> bool:
-        return level <= 4
-
-    monkeypatch.setattr(ClusterSession, "supports_level", supports_level)
-
-    async def script(case: SimScenario) -> None:
-        sequence = await fetch_stat(case, "live_bytes"), await fetch_stat(case, "chunks")
-        with pytest.raises(InvalidRequest, match="Upgrade"):
-            await case.bucket.put("new", LARGE[: 6 * EXTENT_BYTES + 1])
-        assert (await fetch_stat(case, "live_bytes"), await fetch_stat(case, "chunks")) == sequence
-        pipe = Pipe(LARGE)
-        with pytest.raises(InvalidRequest, match="Upgrade"):
-            await case.bucket.put("new", pipe)
-        assert pipe.data.tell() <= 8 * EXTENT_BYTES
-
-        uploads, part = uploads_of(case), LARGE[: 2 * EXTENT_BYTES]
-        upload, parts = await upload_of(uploads, "new", part, part, part)
-        other_gateway = MultipartUploads(case.store._session("x", "bucket")._new_sibling(), trio.current_time)
-        for gateway, known_size in ((uploads, 1), (other_gateway, 1), (uploads, 0)):
-            source = ReusedBufferSource(part)
-            with pytest.raises(InvalidRequest, match="Upgrade"):
-                await gateway.put_part(upload.id, 4, source, with_crc, known_size)
-            assert source.n_asked == (0 if known_size else 1)
-        parts[2] = await uploads.put_part(upload.id, 3, ReusedBufferSource(part), with_crc, len(part))
-        await uploads.complete(upload, parts, with_crc)
-        assert (await case.bucket.get("new"), await hidden_keys(case)) == (3 * part, [])
-
-    run("replicated(1)", 1, script, SMALL_LIMITS)
 
 
 class Model:

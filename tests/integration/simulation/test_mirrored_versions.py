@@ -11,11 +11,10 @@ import trio
 from blockstore.client import version_changes, volume_roles
 from blockstore.client.versions import stamp_of
 from blockstore.codec.checksum import crc32c
-from blockstore.codec.feature_level import LEVEL
 from blockstore.codec.messages import GUARD_LOCKED, KeyMutation, VersionStep
 from blockstore.codec.versions import COMPLIANCE, GOVERNANCE, encode_stamp, version_key
 from blockstore.errors import InvalidRequest, NotFound, ObjectLocked, PreconditionFailed
-from blockstore.mirroring.copying import versions_driver
+from blockstore.mirroring.copying.versions_driver import PairVersioning
 from blockstore.mirroring.copying.window import Window
 from blockstore.mirroring.volumes import pair_driver
 from blockstore.volume.journal.state import VolumeState
@@ -201,12 +200,17 @@ def test_failback_that_would_lose_versions_is_refused(reason) -> None:
 
 
 def test_history_follows_once_the_mirror_can_store_it(monkeypatch) -> None:
+    """A mirror that release 0.3.0 has filled holds only the current objects."""
+
+    async def ignore_versioning(*_, **__) -> PairVersioning:
+        return PairVersioning(None, None)
+
     async def script(case, source, mirror) -> None:
         await configure(source, **LOCKED)
         await source.put("key", b"old")
         await source.put("key", bytes(5_000))
         with monkeypatch.context() as patch:
-            patch.setattr(versions_driver, "LEVEL_WITH_VERSIONS", LEVEL + 1)
+            patch.setattr("blockstore.mirroring.copying.copier.follow_versioning", ignore_versioning)
             await sync(source, mirror)
         assert [entry.stamp for entry in await list_entries(mirror)] == [b""]
         assert (await sync(source, mirror)).cycle.fetched_bytes == 3

@@ -6,17 +6,14 @@ import dataclasses
 import statistics
 from collections.abc import Awaitable, Callable
 
-import msgspec
 import pytest
 import trio
 
 from blockstore import config
-from blockstore.codec.files.control_record import encode_record
 from blockstore.codec.messages import Status
 from blockstore.control.health.assessment import why_not_stop
 from blockstore.control.relay import exchange
 from blockstore.control.relay.probes import Rotation
-from blockstore.control.state.views import node_key
 from blockstore.errors import Corrupt
 from blockstore.ids import DiskId, NodeId
 from blockstore.volume.serving.owner_lifecycle import VolumeOwner
@@ -282,23 +279,6 @@ def test_impaired_node_is_evicted_and_readmitted(fault: str) -> None:
         async with impaired(case.cluster.node(victim), fault):
             await case.status_when(lambda status: evicted(status) == [str(victim)], 20.0)
         await case.status_when(lambda status: not evicted(status), 20.0)
-
-    run_relayed(script)
-
-
-def test_older_node_keeps_heartbeats_all_to_all() -> None:
-    async def script(case: LargeCluster) -> None:
-        leader, now = case.leader, case.cluster.node(case.leader.me).machine.clock.now()
-        stopped = case.learners()[0]
-        case.cluster.kill(case.cluster.node(stopped), power=False)
-        record = leader.views.node(NodeId(stopped))
-        assert record is not None
-        assert leader.is_relayed
-        older = node_key(record.node), encode_record(msgspec.structs.replace(record, level=4))
-        await leader.transact((), [older], request=leader.next_request(), deadline=now + 5.0)
-        await trio.sleep(2.0)
-        for node in case.cluster.running:
-            assert len(node.control.heartbeats.heard()) == N_NODES - 2
 
     run_relayed(script)
 

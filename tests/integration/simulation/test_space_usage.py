@@ -5,7 +5,6 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from blockstore.codec.feature_level import LEVEL
 from blockstore.ids import MiB
 from blockstore.volume.serving import space_survey
 from tests.support.simulation.bootstrap import DISK
@@ -85,8 +84,6 @@ def test_garbage_raises_no_warning_but_data_and_other_programs_do():
         assert (await case.store.status()).severity == 0
         await trio.sleep(12)
         assert not await fetch_codes(case)
-        with patch("blockstore.control.health.space_usage.LEVEL_WITH_SPACE_USAGE", LEVEL + 1):
-            assert await fetch_codes(case) == {"disk-nearly-full"}
 
         await work.load(1, 0.06)
         assert await fetch_codes(case) & WARNINGS

@@ -9,10 +9,8 @@ import pytest
 import trio
 
 from blockstore.chunk.watermark import ChunkWatermark
-from blockstore.client.cluster import ClusterSession
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.messages import ABSENT, ListKeys, Put, Restore, SnapshotList, VolumeInfo, Watch
-from blockstore.control.state.views import Views
 from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed, Unavailable
 from blockstore.ids import KiB
 from blockstore.models.bucket import encode_meta
@@ -117,7 +115,7 @@ def test_streaming_put_commits_metadata_last_and_nothing_on_failure() -> None:
 
 
 def test_interrupted_puts_are_reclaimed_while_the_session_lives(monkeypatch) -> None:
-    """This also holds without watermarks, which older owners ignore."""
+    """This also holds without watermarks."""
     monkeypatch.setattr(ChunkWatermark, "advance", lambda *_: None)
 
     async def script(case: SimScenario) -> None:
@@ -307,19 +305,5 @@ def test_clear_removes_only_expired_inherited_and_orphaned_uploads() -> None:
             await of_clone.find(young.id)
         assert await of_clone.clear(1e9) == 3
         assert (await hidden_keys(case, "y"), await fetch_stat(case, "keys", "y")) == ([], len(VALUES))
-
-    run("replicated(1)", 1, script)
-
-
-def test_uploads_are_refused_below_the_required_feature_level(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def script(case: SimScenario) -> None:
-        uploads = uploads_of(case)
-        upload, parts = await upload_of(uploads, "new", b"1")
-        monkeypatch.setattr(Views, "common_level", lambda _: 3)
-        monkeypatch.setattr(ClusterSession, "level", 4)
-        with pytest.raises(InvalidRequest, match="release"):
-            await uploads.begin("other", {})
-        with pytest.raises(InvalidRequest, match="release"):
-            await uploads.complete(upload, parts, with_crc)
 
     run("replicated(1)", 1, script)

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from blockstore.client.cluster import ClusterSession
 from blockstore.client.volume_settings import change_setting, fetch_marks, fetch_setting
 from blockstore.codec.messages import VOLUME_SETTING_BYTES_MAX
-from blockstore.control.state.views import Views
-from blockstore.errors import InvalidRequest, PreconditionFailed, Unavailable
+from blockstore.errors import InvalidRequest, PreconditionFailed
 from blockstore.volume.serving.promises import DAY_SECONDS
 from tests.support.simulation.scenario import SimScenario, run
 
@@ -37,16 +35,12 @@ def test_settings_and_marks_survive_failovers() -> None:
     run("replicated(3)", 3, script)
 
 
-def test_invalid_settings_and_lower_levels_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_settings_are_refused() -> None:
     async def script(case: SimScenario) -> None:
         session = case.store._session("x", "bucket")
         for name, value in (("other", b"1"), ("expiry", bytes(VOLUME_SETTING_BYTES_MAX + 1))):
             with pytest.raises(InvalidRequest):
                 await change_setting(session, name, value, 30)
-        monkeypatch.setattr(Views, "common_level", lambda _: 4)
-        monkeypatch.setattr(ClusterSession, "level", 5)
-        with pytest.raises(Unavailable, match="upgrade"):
-            await change_setting(session, "expiry", b"1", 2)
         assert await fetch_setting(session, "expiry", 30) is None
 
     run("replicated(1)", 1, script)

@@ -12,7 +12,7 @@ import blockstore
 from blockstore.errors import BlockStoreError, Corrupt, PreconditionFailed
 from blockstore.ids import MiB
 from blockstore.node import scrub_driver
-from blockstore.volume.chunks import floors
+from blockstore.volume.chunks import floors_driver
 from tests.support.command_line import CommandRunner, command
 from tests.support.processes.rot import find_stored, flip_stored_byte
 from tests.support.sparse_copies import copy_store
@@ -96,7 +96,7 @@ def test_one_read_error_is_retried(tmp_path: Path, monkeypatch) -> None:
 
 
 def test_read_errors_lose_nothing_without_a_floor(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(floors, "LEVEL_WITH_JOURNAL_FLOORS", 1_000)
+    monkeypatch.setattr(floors_driver, "plan_floors", lambda *_: None)
     fail_reads(monkeypatch, write_store(tmp_path), 1_000_000)
     with pytest.raises(Corrupt):
         read_all(tmp_path)

@@ -5,9 +5,9 @@ import pytest
 from blockstore import aio
 from blockstore.client.session import VolumeSession
 from blockstore.codec import messages as m
-from blockstore.errors import NotFound, Unavailable
+from blockstore.errors import NotFound
 from blockstore.ids import MiB
-from blockstore.objects import copying, restoring
+from blockstore.objects import restoring
 
 SMALL, LARGE, NEWER = b"old", b"old!" * (MiB // 4), b"newer"
 
@@ -16,14 +16,6 @@ SMALL, LARGE, NEWER = b"old", b"old!" * (MiB // 4), b"newer"
 async def bucket(tmp_path):
     async with aio.open(tmp_path / "store") as store:
         yield await store.create_bucket("b")
-
-
-@pytest.fixture(params=["now", "before"])
-def release(request, monkeypatch):
-    """Whether all nodes support copying by reference."""
-    if request.param == "before":
-        monkeypatch.setattr(copying, "LEVEL_WITH_KEY_MUTATIONS", 99)
-    return request.param
 
 
 @pytest.fixture
@@ -49,10 +41,9 @@ def meet(monkeypatch):
 
 @pytest.mark.parametrize("value", [SMALL, LARGE])
 @pytest.mark.parametrize("method", ["copy", "rename"])
-async def test_changed_source_is_copied_in_its_new_version(bucket, release, meet, method, value):
+async def test_changed_source_is_copied_in_its_new_version(bucket, meet, method, value):
     await bucket.put("from", value, metadata={"k": "old"})
-    kind = m.ChangeKeys if release == "now" else m.WriteMany if value is SMALL else m.SnapshotCreate
-    left = meet(kind, lambda: bucket.put("from", NEWER, metadata={"k": "new"}))
+    left = meet(m.ChangeKeys, lambda: bucket.put("from", NEWER, metadata={"k": "new"}))
     await getattr(bucket, method)("from", "to")
     assert left == [0]
     assert (await bucket.get("to"), (await bucket.stat("to")).metadata) == (NEWER, {"k": "new"})
@@ -62,28 +53,14 @@ async def test_changed_source_is_copied_in_its_new_version(bucket, release, meet
 
 @pytest.mark.parametrize("value", [SMALL, LARGE])
 @pytest.mark.parametrize("method", ["copy", "rename"])
-async def test_a_source_that_is_deleted_first_leaves_the_target(bucket, release, meet, method, value):
+async def test_a_source_that_is_deleted_first_leaves_the_target(bucket, meet, method, value):
     await bucket.put("from", value)
     await bucket.put("to", b"kept")
-    kind = m.ChangeKeys if release == "now" else m.WriteMany if value is SMALL else m.SnapshotCreate
-    meet(kind, lambda: bucket.delete("from"))
+    meet(m.ChangeKeys, lambda: bucket.delete("from"))
     with pytest.raises(NotFound, match=r"'from'.*'b'"):
         await getattr(bucket, method)("from", "to")
     assert await bucket.get("to") == b"kept"
     assert await bucket.snapshots() == []
-
-
-async def test_constantly_changing_source_times_out(bucket, meet, monkeypatch):
-    """A copy by reference would be atomic, so the test disables it."""
-    monkeypatch.setattr(copying, "LEVEL_WITH_KEY_MUTATIONS", 99)
-    await bucket.put("from", SMALL)
-    meet(m.WriteMany, lambda: bucket.put("from", NEWER), times=10**6)
-    # Shorten only the period for new attempts: a slow request would time out with another message.
-    monkeypatch.setattr(copying, "seconds", lambda timeout: timeout / 300)
-    with pytest.raises(Unavailable, match="'from'"):
-        await bucket.rename("from", "to", timeout=60)
-    assert await bucket.get("from") == NEWER
-    assert not await bucket.exists("to")
 
 
 async def test_snapshot_with_exist_ok_returns_the_existing_one(bucket, meet):

@@ -13,7 +13,6 @@ import pytest
 import blockstore
 from blockstore.codec.files.sync_cache import NAME as CACHE
 from blockstore.codec.files.sync_marker import NAME as MARKER
-from blockstore.daemon import embedded
 from blockstore.runtime.disk import file_sync, real_disk
 from tests.support.processes.release import released
 
@@ -153,12 +152,6 @@ def test_killed_process_leaves_no_marker(large, synced, is_released):
     assert not (large / "disk-1" / MARKER).exists()
     reopen(large)
     assert FILE_SYSTEM in synced
-
-
-def test_marker_needs_its_feature_level(large, monkeypatch):
-    monkeypatch.setattr(embedded, "LEVEL_WITH_SYNC_MARKERS", 1000)
-    reopen(large)
-    assert not (large / "disk-1" / MARKER).exists()
 
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.EINVAL])

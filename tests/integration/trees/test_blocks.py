@@ -92,7 +92,6 @@ def test_random_writes_match_the_model(store: blockstore.Store, seed: int, is_ol
         assert is_right, (seed, steps)
     is_right = tree.read("/f") == model
     assert is_right, (seed, steps)
-    assert not (is_older and n_blocks(tree))
     assert tree.check() == ([], 0), (seed, steps)
 
 
@@ -199,12 +198,10 @@ def test_check_reports_missing_and_unreferenced_blocks(tree, rewritten: bytes) -
 def test_an_older_tree_gets_blocks_once_it_is_upgraded(store: blockstore.Store) -> None:
     tree = older_tree(store, f"older{next(NUMBERS)}")
     tree.write("/f", b"1" * MIB)
-    overwrite(tree)
-    before = tree.read("/f")
-    assert n_blocks(tree) == 0
     assert (tree.upgrade(), tree.upgrade()) == (True, False)
-    assert tree.read("/f") == before
-    overwrite(tree)
+    assert tree.read("/f") == b"1" * MIB
+    with tree.open("/f", "r+b", 0) as file:
+        file.write(b"2")
     assert n_blocks(tree) > 0
-    assert tree.read("/f") == before
+    assert tree.read("/f") == b"2".ljust(MIB, b"1")
     assert store.file_tree(tree.name).check() == ([], 0)

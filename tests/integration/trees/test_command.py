@@ -81,12 +81,9 @@ def test_half_created_tree_can_be_recreated_or_deleted(
 
 def test_an_older_tree_is_upgraded(command: CommandRunner, store: blockstore.Store) -> None:
     older_tree(store, "old").write("/f", b"1")
-    assert "`blockstore fs upgrade old`" in command("fs", "show", "old").err
-    refused = command("fs", "upgrade", "old", code=64).err
-    assert "release" in refused
-    assert "--yes" in refused
-    assert command("fs", "upgrade", "old", "--yes", "--json").json() == {"name": "old", "upgraded": True}
-    assert command("fs", "upgrade", "old", "--json").json()["upgraded"] is False
+    assert command("fs", "show", "old", "--json").json()["may_upgrade"] is True
+    assert command("fs", "upgrade", "old", "--json").json() == {"name": "old", "upgraded": True}
+    assert command("fs", "upgrade", "old", "--yes", "--json").json()["upgraded"] is False
     assert command("fs", "show", "old", "--json").json()["may_upgrade"] is False
     assert command("fs", "cat", "old:/f").out == "1"
 

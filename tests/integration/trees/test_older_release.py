@@ -7,8 +7,6 @@ import sys
 from pathlib import Path
 
 import blockstore
-from blockstore.api.internal import run_on_tree
-from blockstore.trees.context import supports_blocks
 from tests.support.processes.release import released
 
 MIB = 1 << 20
@@ -35,10 +33,7 @@ def test_an_older_program_uses_its_trees_and_refuses_those_with_blocks(tmp_path:
     with blockstore.open(location) as store:
         older("s.create_file_tree('old').write('/f', b'1' * 3_000_000)")
         old = store.file_tree("old")
-        assert not run_on_tree(old, supports_blocks)
-        with old.open("/f", "r+b", 0) as file:
-            file.seek(2 * MIB)
-            file.write(b"2")
+        assert old.read("/f") == b"1" * 3_000_000
         store.create_file_tree("new").write("/f", b"1")
         unchecked = "s.create_file_tree('new', exist_ok=True)"
         assert older(
@@ -46,13 +41,14 @@ def test_an_older_program_uses_its_trees_and_refuses_those_with_blocks(tmp_path:
             "s.file_tree('new')",
             f"{unchecked}.listdir('/')", f"{unchecked}.write('/x', b'')", f"{unchecked}.rename('/f', '/g')",
         ) == [
-            "b'21'", "([], 0)", f"File tree 'new' {refused}",
+            "b'11'", "([], 0)", f"File tree 'new' {refused}",
             f"/ {refused}", f"/x {refused}", f"/f {refused}",
         ]  # fmt: skip
 
-        assert old.upgrade()
-        with old.open("/f", "r+b", 0) as file:
+        with old.open("/f", "r+b", 0) as file:  # The first write converts the tree.
             file.write(b"3")
+            file.seek(2 * MIB)
+            file.write(b"2")
         assert older("s.file_tree('old')") == [f"File tree 'old' {refused}"]
         assert old.read("/f") == b"3" + b"1" * (2 * MIB - 1) + b"2" + b"1" * (3_000_000 - 2 * MIB - 1)
         assert old.check() == ([], 0)

@@ -38,10 +38,10 @@ WRITE_PAUSE_SECONDS = 0.2
 EARLIER_RELEASE = (
     sys.executable,
     "-c",
-    "import runpy, sys, blockstore.version as version; version.RELEASE = '0.2.99'; del sys.argv[:3]; "
+    "import runpy, sys, blockstore.version as version; version.RELEASE = '0.6.99'; del sys.argv[:3]; "
     "runpy.run_module(sys.argv[0], run_name='__main__')",
 )
-"""A prefix for `python -m`. It reports an earlier release, because no real one has machine names."""
+"""A prefix for `python -m`. The current source then reports an earlier release."""
 
 
 class MachineLab:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from unittest.mock import patch
 
 import trio
 from msgspec.structs import replace
@@ -16,7 +15,6 @@ from msgspec.structs import replace
 from blockstore.aio import Store
 from blockstore.codec.feature_level import LEVEL
 from blockstore.codec.wire.control_messages import JoinNode, JoinResponse, NodeStatus
-from blockstore.control.transactions import commands
 from blockstore.errors import InvalidRequest, LastCopy, NotFound
 from blockstore.ids import GiB
 from blockstore.placement.policy import Policy
@@ -54,8 +52,6 @@ class SimOperator:
         """
         self.n_drained = self.n_removed = self.n_serviced = 0
         """Counts of nodes drained temporarily, removed, and stopped for service."""
-        self.joining_level = LEVEL
-        """The feature level of the nodes that join and never start."""
         self.destroy_lock = trio.Lock()
         """Serializes actions that destroy the contents of a disk."""
         self._cluster, self._plan, self._watch, self._store = cluster, plan, watch, store
@@ -137,12 +133,10 @@ class SimOperator:
         name, host = f"late-{self._n_joined}", f"10.0.1.{self._n_joined}"
         request = self._store._cluster.next_request()
         self._cluster.world.machine(name, address=Address(host, 7440))
-        message = JoinNode(
-            b"", host, 7440, 7441, "", host, b"", (name,), (GiB,), request, level=self.joining_level
-        )
+        message = JoinNode(b"", host, 7440, 7441, "", host, b"", (name,), (GiB,), request, level=LEVEL)
         if machine_name := self._cluster.nodes[0].machine_name:
             # A zone or machine of its own could attract a policy that does not fit after the node's removal.
-            message = replace(message, zone=(), level=LEVEL, machine=machine_name)
+            message = replace(message, zone=(), machine=machine_name)
         joined: list[JoinResponse] = []
 
         async def join() -> None:
@@ -235,8 +229,3 @@ class SimOperator:
             self._log_fault(sim_node, "dies, and is removed")
             self._cluster.scrap(sim_node)
             return True
-
-
-def admit_older_nodes():
-    """Let joins lower the feature level, as the members of release 0.4.0 and older do."""
-    return patch.object(commands, "check_joining_level", lambda *_: None)

@@ -13,7 +13,6 @@ import trio
 from blockstore.api.store import Store
 from blockstore.api.store_methods.base import StoreResources
 from blockstore.client.cluster import ClusterSession
-from blockstore.codec.feature_level import LEVEL_WITH_AUDIT
 from blockstore.daemon.disks.replacement import replace_empty_disks
 from blockstore.daemon.disks.watch import DiskWatcher, watch_control_directory
 from blockstore.daemon.node import StorageNode, open_node
@@ -84,13 +83,6 @@ class SimCluster:
     @property
     def running(self) -> list[StorageNode]:
         return [sim_node.node for sim_node in self.nodes if sim_node.node is not None]
-
-    def audit_period(self) -> int:
-        """Return the next node ID, or 0 if a running node knows a member that is too old for auditing."""
-        views = [node.control.views for node in self.running if node.control.has_started]
-        if any(view.common_level() < LEVEL_WITH_AUDIT for view in views):
-            return 0
-        return max((view.next_id("node") for view in views), default=0)
 
     # --- Starting and stopping nodes
 

@@ -96,10 +96,6 @@ SPACE_SEEDS: dict[int, RecordedBug] = {
         ("retained_bases_are_never_merged",),
     ),
     88: RecordedBug("A clone froze its source's garbage, and later puts failed.", ("clone_freezes_garbage",)),
-    110: RecordedBug(
-        "After a node of an old release had joined, a device's writer could not resolve a canceled write.",
-        ("merge_permit_is_refused_after_old_join",),
-    ),
     160578621: RecordedBug(
         "On unequal disks, rebalancing forever moved the journal chunk that had recorded its last move.",
         ("rebalancing_chases_its_journal",),

@@ -20,7 +20,7 @@ from chaos.block_workload import BlockWorkload
 from chaos.history import BucketHistory
 from chaos.workload import LoadSettings
 from tests.support.simulation import idle_phases, settings
-from tests.support.simulation.administrator import SimOperator, admit_older_nodes
+from tests.support.simulation.administrator import SimOperator
 from tests.support.simulation.clones import CloneWorkload
 from tests.support.simulation.cluster import SimCluster, SimNode
 from tests.support.simulation.control_loss import lose_control, recover_control
@@ -147,7 +147,7 @@ def run_seed(
         + f"; settings: {', '.join(f'{name}={value}' for name, value in drawn.items()) or 'as in daemons'}"
     )
     file_times = patch("time.time_ns", itertools.count(10**18).__next__)  # Trees read the real clock.
-    with settings.applied(drawn), capture_product_log(listener) as logs, file_times, admit_older_nodes():
+    with settings.applied(drawn), capture_product_log(listener) as logs, file_times:
         run_simulated(
             seed, lambda: _Seed(seed, rng, n_nodes, plan, n_operations, outcome, listener, logs).run()
         )
@@ -280,7 +280,6 @@ class _Seed:
                 workload = SimBucketWorkload(
                     book, self._tally, self._watch.accuse, self._rng.choice((0.5, 1.0))
                 )
-                workload.audit_period = self._cluster.audit_period
                 self._workloads.append((workload, await store.bucket(book.name)))
                 clients = machines[2 * index : 2 * index + 2]
                 if book.name == IDLE_BUCKET:
@@ -300,8 +299,6 @@ class _Seed:
             faults = ClusterFaultInjector(
                 self._cluster, self._plan, self._watch, store, bucket_policies, world.fork()
             )
-            if not self._tree_workloads:  # Release 0.1.0 has no trees.
-                faults.administrator.joining_level = 0
             if self._slow_disk.has_waiters:
                 nursery.start_soon(self._slow_disk.begin)
             put_backs = RestoreInjector(self._cluster, self._seed)
@@ -372,8 +369,6 @@ class _Seed:
                 nursery.start_soon(workload.retry, rng, act)
 
     async def _start_tree_clients(self, store: aio.Store, nursery: trio.Nursery, policy: str) -> None:
-        while not self._cluster.audit_period():  # The nodes have yet to announce their feature level.
-            await self._pause(0.1)
         tree = await store.create_file_tree(TREE, policy=pin_stored_domain(policy, self._n_nodes))
         await tree.mkdir("/all")
         for name in ("first", "second"):

@@ -78,9 +78,7 @@ class SimBucketWorkload:
         """Whether the clients skip their operations."""
         self._n_values = 0
         self._n_snapshots = 0
-        self._deleted_snapshots: set[str] = set()  # Acknowledged while the audit trail was in use.
-        self.audit_period: Callable[[], int] = lambda: 0
-        """Returns 0 while some node may be below the audit trail's level, and changes when a node joins."""
+        self._deleted_snapshots: set[str] = set()  # Only acknowledged deletions.
 
     def stop(self) -> None:
         """Stop each client after its current operation."""
@@ -254,10 +252,8 @@ class SimBucketWorkload:
             if len(book.snapshots) > 3 and rng.random() < 0.5:
                 name = rng.choice(list(book.snapshots))
                 del book.snapshots[name]
-                # An older member suspends the trail (docs/operating/security.md, "Audit trail").
-                period = self.audit_period()
                 error = await self._try("delete snapshot", bucket.delete_snapshot(name, timeout=8.0))
-                if error is None and period and period == self.audit_period():
+                if error is None:
                     self._deleted_snapshots.add(name)
                 if isinstance(error, NotFound):
                     self._accuse(f"{book.name}: snapshot {name} was not there to be deleted")

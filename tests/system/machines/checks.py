@@ -1,8 +1,8 @@
-"""Checks of the Debian package on three clusters.
+"""Checks of the Debian package on two clusters.
 
-The first cluster is installed by following the guide. The second starts from the package of release 0.2.0,
-the third from that of the previous release, and both are upgraded. Each check starts with a healthy cluster
-and returns a summary. A failure skips the remaining checks of that cluster.
+The first cluster is installed by following the guide. The second starts from the package of the previous
+release, and is upgraded. Each check starts with a healthy cluster and returns a summary. A failure skips the
+remaining checks of that cluster.
 """
 
 from __future__ import annotations
@@ -13,13 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from tests.system.machines import (
-    installed_cluster,
-    package_changes,
-    previous_release,
-    replacements,
-    upgraded_cluster,
-)
+from tests.system.machines import installed_cluster, package_changes, previous_release, replacements
 from tests.system.machines.cluster import MachineCluster
 from tests.system.machines.machine import MachineCommandFailed, boot, create_network, cut_power
 from tests.system.machines.report import FAILED, passed
@@ -47,24 +41,15 @@ def run_all_checks(supplies: Path, work: Path, group: str) -> None:
         replacements.the_guide_replaces_a_dead_machine,
         a_power_cut_loses_nothing,
     )
-    upgraded = (
-        bare_machines_boot,
-        upgraded_cluster.flat_package_creates_a_cluster,
-        upgraded_cluster.a_machine_can_be_downgraded,
-        upgraded_cluster.a_unit_that_the_old_package_disabled_is_reported,
-        upgraded_cluster.an_upgrade_goes_unnoticed,
-        upgraded_cluster.install_guide_adds_a_disk_beside_the_old_node,
-        a_power_cut_loses_nothing,
-    )
     from_previous = (
         bare_machines_boot,
         previous_release.previous_package_creates_a_cluster,
         previous_release.a_machine_returns_to_the_previous_release,
         previous_release.an_upgrade_reaches_the_new_feature_level,
+        previous_release.install_guide_adds_a_disk,
         a_power_cut_loses_nothing,
     )
     run_checks(MachineCluster(supplies, work / "installed", group), installed)
-    run_checks(MachineCluster(supplies, work / "upgraded", group), upgraded)
     run_checks(MachineCluster(supplies, work / "one-release-old", group), from_previous)
 
 

@@ -33,7 +33,7 @@ class MachineCluster:
         """The guide's `export` lines, which apply to all later commands on the first machine."""
 
     def distribute_package(self, package: str) -> None:
-        """Copy the package `new`, `previous` or `flat` to root's home on each machine. Delete any other."""
+        """Copy the package `new` or `previous` to root's home on each machine. Delete any other."""
         (file,) = (self.supplies / package).glob("*.deb")
         for machine in self.machines:
             for previous in machine.home.glob("*.deb"):

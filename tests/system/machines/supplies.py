@@ -14,8 +14,6 @@ from tests.support.bare_debian import bootstrap, install, run
 from tests.support.paths import ROOT
 
 PREVIOUS_COMMIT = "f5adc197"
-FLAT_COMMIT = "5685fc84"
-"""The last release with the flat layout (see `packaging/functions.sh`) and one node on each machine."""
 BOOTABLE = "systemd,systemd-sysv,dbus,python3"
 """Packages that any installed Debian adds to the minimal set. Our package must need no others."""
 
@@ -27,7 +25,6 @@ def gather(supplies: Path) -> None:
         "root": make_root,
         "new": build_package,
         "previous": partial(build_released_package, PREVIOUS_COMMIT),
-        "flat": partial(build_released_package, FLAT_COMMIT),
         "prometheus": unpack_prometheus,
     }
     with ThreadPoolExecutor(len(makers)) as pool:

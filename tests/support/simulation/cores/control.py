@@ -296,4 +296,4 @@ class SimControlReplica:
             volume_view = VolumeView(
                 record.volume, record.name, record.kind, record.policy, record.epoch, record.owner
             )
-        return View("sim", views.revision, self.leader, cached[3], volume_view)
+        return View("sim", views.revision, self.leader, cached[3], volume_view, level=views.common_level())
