@@ -126,21 +126,28 @@ def test_explicitly_pruned_versions_are_not_reported_missing(shared: SharedRepos
     assert shared.rebuild("new") == "ours"
 
 
-def test_damage_is_repaired_even_if_another_store_runs_first(shared: SharedRepository) -> None:
+@pytest.mark.parametrize("has_note", [False, True])
+def test_damage_is_repaired_even_if_another_store_runs_first(
+    shared: SharedRepository, has_note: bool
+) -> None:
     ours = random.Random(1).randbytes(3000).hex().encode()
     shared.run("ours", ours)
     [pack] = shared.repository.glob("packs/*/*")
     shared.run("theirs", b"theirs")
     damage(pack)
     shared.command("backup", "verify", shared.repository, "--read-data", code=74)
-    [note] = shared.repository.glob("leave/*/*")
+    if has_note:  # Up to release 0.6.0, a verification also retired the damaged packs.
+        repository = open_repository(DirectoryStore(shared.repository), SECRET)
+        repository.retire_packs("photos", [bytes.fromhex(pack.name)])
+    notes = list(shared.repository.glob("leave/*/*"))
+    assert len(notes) == has_note
     shared.run("theirs", b"theirs")
     shared.command("backup", "prune", shared.repository, "--keep", "last=9", "--yes")
     shared.run("ours", ours)
     clusters = {entry["cluster"] for entry in shared.versions()}
     assert {shared.restored("--cluster", entry) for entry in clusters} == {ours.decode(), "theirs"}
     shared.command("backup", "prune", shared.repository, "--keep", "last=1", "--now", "--yes")
-    assert not note.exists()
+    assert not any(note.exists() for note in notes)
 
 
 def test_recreated_bucket_continues_its_history(shared: SharedRepository) -> None:
