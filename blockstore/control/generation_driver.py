@@ -122,6 +122,8 @@ class GenerationTracker:
         """The durable generation, which may be announced."""
         self.restore_reason = ""
         """The evidence that this node was restored, or "" if it was not."""
+        self.releases_checked = trio.Event()
+        """Set once no member that was running at the start has turned out to be too old."""
         self.is_replaced = trio.Event()
         self.replaced_at = ""
         """The address of the daemon that replaced this one."""
@@ -137,14 +139,17 @@ class GenerationTracker:
         """
         parts, raft = self._parts, self._replica.raft
         self._endpoint = endpoint
+        if parts is not None:
+            await self._check_releases()
+        self.releases_checked.set()
         if parts is None:
             return
         if raft.is_alone and parts.is_copy:
             await self.advance()  # clears the mark, so that only one start is refused
             raise only_voter_error(self._replica.me)
-        verdict = None if raft.is_alone else await self._query_peers(endpoint)
-        await self._check_releases()
-        if verdict is not None:
+        if not raft.is_alone:
+            verdict = await self._query_peers(endpoint)
+            await self._check_releases()  # The peers that were awaited may have started meanwhile.
             remembered = max((response.age for response in self._responses.values()), default=0)
             all_stale = isinstance(verdict, RestoredCopy) and verdict.is_all_stale
             await parts.mark_disks_stale(ALL_GENERATIONS if all_stale else max(parts.generation, remembered))

@@ -555,6 +555,10 @@ class ControlPlane:
             finally:
                 self._nursery = None
 
+    async def releases_checked(self) -> None:
+        """Wait until the start check has found no running member that is too old."""
+        await self._generations.releases_checked.wait()
+
     def save_members(self) -> None:
         """Save the member list for the next start. This blocks if the list has changed."""
         self._replica.members.save()

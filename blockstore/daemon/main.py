@@ -301,6 +301,7 @@ async def _report_readiness(node: StorageNode, ready_json: bool) -> None:
     """
     node_file = node.node_file
     await node.admission_monitor.wait_admitted()
+    await node.control.releases_checked()
     notify_systemd("READY=1", f"STATUS=Node {node_file.node} is waiting for the control plane leader.")
     if ready_json:
         ready = {

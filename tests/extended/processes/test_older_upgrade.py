@@ -80,8 +80,12 @@ def test_killed_cluster_opens_with_one_node_down_and_so_does_its_backup(commit, 
         with connect(cluster) as store:
             contents.check(store, manifest)
             write_more(store, 0)
+            # The sets of that release name no cluster, so they look like those of a second store.
+            choice = ("--cluster", store._cluster.cluster_id) if commit == "199d93c" else ()
     if has_backups:
-        run_backup(CURRENT_SOURCE, tmp_path, "--store", tmp_path / "new", "backup", "rebuild", repository)
+        run_backup(
+            CURRENT_SOURCE, tmp_path, "--store", tmp_path / "new", "backup", "rebuild", repository, *choice
+        )
         latest = {
             kind: {name: {"": views[""]} for name, views in manifest[kind].items()} for kind in manifest
         }
