@@ -9,8 +9,6 @@ import pytest
 import trio
 
 from blockstore import aio
-from blockstore.client.cloning import _is_clone_of
-from blockstore.codec.messages import VolumeView
 from blockstore.errors import AlreadyExists, NotFound, TakenOver
 from blockstore.ids import KiB, MiB
 from blockstore.volume.maintenance import clones, flatten, tasks
@@ -65,6 +63,8 @@ async def test_clone_chain_reports_contents_and_ancestry(store: aio.Store) -> No
         await store.delete_block_device(name)
         assert await chain[2].read(0, device.size) == images[2]
     assert [item.name for item in await store.block_devices()] == ["c"]
+    namesake = await store.create_block_device("b", MiB)
+    assert (await namesake.sharing()).clones == (), "the base is a deleted volume with the same name"
 
 
 async def test_flattening_preserves_data_and_snapshots(store: aio.Store) -> None:
@@ -114,19 +114,3 @@ async def test_failed_clone_creates_no_volume(store: aio.Store) -> None:
         await clone.write(0, b"x")
     await writer.write(0, b"x")
     await device.write(0, b"its writer is another")
-
-
-def view(name: str, volume: int, clone_of: str = "", bases: tuple[int, ...] = ()) -> VolumeView:
-    return VolumeView(volume, name, "block", "replicated(1)", 1, 1, clone_of=clone_of, bases=bases)  # type: ignore[arg-type]
-
-
-def test_base_volume_detection() -> None:
-    base = view("a", 1)
-    assert _is_clone_of(view("b", 2, "a@s", (1,)), base)
-    assert _is_clone_of(view("c", 3, "b@s", (2, 1)), base)
-    assert not _is_clone_of(view("d", 4, "a@s", (5,)), base), (
-        "the base is a deleted volume with the same name"
-    )
-    assert _is_clone_of(view("e", 6, "a@s"), base), "older nodes report no bases"
-    assert not _is_clone_of(view("f", 7, "ab@s"), base)
-    assert not _is_clone_of(view("g", 8), base)

@@ -169,35 +169,6 @@ async def test_days_remove_a_sole_marker_of_that_age(bucket: aio.Bucket, days: D
         assert await history(bucket) == remaining
 
 
-@pytest.mark.parametrize(
-    ("is_enabled", "rules"),
-    [
-        (True, []),
-        (False, []),
-        *((False, [Expiry(noncurrent_days=1, keep_versions=n, larger_than=5)]) for n in (None, 1, 2)),
-    ],
-)
-async def test_a_null_version_that_older_nodes_replace_is_reported_once(
-    bucket: aio.Bucket, days: Days, is_enabled: bool, rules: list[Expiry], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("blockstore.expiry.passes.LEVEL_WITH_KEPT_NULL_VERSIONS", 99)
-    await bucket.put("a", bytes(7))
-    await bucket.put("current", b"1")
-    await write(bucket, "a", 2, 3)
-    await bucket.set_versioning(is_enabled)
-    await bucket.set_rules([Expiry(days=1), *rules])
-    days.advance(3)
-    lost = [] if is_enabled else [("a", "null")]
-    for dry_run in (True, False):
-        reported = []
-        result = await bucket.expire(dry_run=dry_run, on_versions=reported.extend)
-        assert (result.objects, result.versions, result.version_bytes) == (2, len(lost), 7 * len(lost))
-        assert [(version.name, version.id) for version in reported] == lost
-    assert (7 in await history(bucket)) == is_enabled
-    await bucket.undo_expiry()
-    assert await bucket.get("current") == b"1"
-
-
 async def test_expiry_in_a_suspended_bucket_keeps_a_noncurrent_null_version(
     bucket: aio.Bucket, days: Days
 ) -> None:

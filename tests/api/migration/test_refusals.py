@@ -7,7 +7,6 @@ import pytest
 import blockstore
 from blockstore.api.internal import run_on_store, view_of
 from blockstore.client import volume_roles
-from blockstore.migration import operations
 from blockstore.migration.stages_driver import VolumeMove
 from blockstore.mirroring.copying import transfer
 from blockstore.mirroring.volumes import pair
@@ -52,7 +51,7 @@ def test_mirrors_and_migrations_exclude_each_other(source, target) -> None:
         pair.check_source("data", role)
 
 
-def test_wrong_stores_and_names(source, target, tmp_path, monkeypatch) -> None:
+def test_wrong_stores_and_names(source, target, tmp_path) -> None:
     source.create_bucket("data")
     for arguments in ((source,), ("./elsewhere",), (target, []), (target, "data")):
         with pytest.raises(blockstore.InvalidRequest):
@@ -64,10 +63,6 @@ def test_wrong_stores_and_names(source, target, tmp_path, monkeypatch) -> None:
         pytest.raises(blockstore.PermissionDenied),
     ):
         source.migrate(reader)
-    with monkeypatch.context() as patch:
-        patch.setattr(operations, "LEVEL_WITH_HANDOVERS", 1_000)
-        with pytest.raises(blockstore.InvalidRequest):
-            source.migrate(target)
     assert source.migrate(target, dry_run=True).volumes[0].state == "new"
     assert (source.migrations(), target.buckets()) == ({}, [])
     source.migrate(target)

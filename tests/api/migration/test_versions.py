@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from unittest.mock import AsyncMock
+
 import pytest
 
 import blockstore
-from blockstore.codec.feature_level import LEVEL
-from blockstore.mirroring.copying import versions_driver
+from blockstore.mirroring.copying import copier
+from blockstore.mirroring.copying.versions_driver import PairVersioning
 
 
 def test_history_and_locks_move_with_their_ids(source, target) -> None:
@@ -33,7 +35,7 @@ def test_finish_refuses_a_copy_without_the_history(source, target, monkeypatch) 
     bucket.set_versioning()
     bucket.put("key", b"old")
     bucket.delete("key")
-    monkeypatch.setattr(versions_driver, "LEVEL_WITH_VERSIONS", LEVEL + 1)
+    monkeypatch.setattr(copier, "follow_versioning", AsyncMock(return_value=PairVersioning(None, None)))
     with pytest.raises(blockstore.Corrupt):
         source.migrate(target, finish=True)
     assert target.migrations() == {"data": "receiving"}

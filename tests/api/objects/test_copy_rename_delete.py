@@ -3,18 +3,12 @@
 from __future__ import annotations
 
 import random
-from pathlib import Path
-from typing import Any
 
 import pytest
-import trio
 
 from blockstore import aio
-from blockstore.client.session import VolumeSession
-from blockstore.codec.messages import Delete, Restore
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.ids import KiB, MiB
-from blockstore.objects import copying
 from tests.api.named_errors import raises_for
 from tests.support.store.variants import put_all
 
@@ -108,54 +102,3 @@ async def test_delete_many_accepts_maximum_length_names(bucket: aio.Bucket) -> N
                 batch.put(name, b"")
     assert await bucket.delete_many(names) == 900
     assert await names_in(bucket) == []
-
-
-@pytest.mark.parametrize("event", ["changed", "deleted"])
-async def test_concurrent_change_during_rename_is_not_lost(
-    event: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """With a node on an older release, the source changes between the copy and the delete."""
-    monkeypatch.setattr(copying, "LEVEL_WITH_KEY_MUTATIONS", 1 << 30)
-    async with aio.open(tmp_path / "store") as store:
-        bucket = await store.create_bucket("b")
-        await bucket.put("from", some_bytes(MiB))
-        ask, injected = VolumeSession.request, list[str]()
-
-        async def meet(session: VolumeSession, op: Any, *rest: Any) -> Any:
-            if isinstance(op, Delete) and not injected:
-                injected.append(event)
-                if event == "changed":
-                    await bucket.put("from", b"newer")
-                else:
-                    await bucket.delete("from")
-            return await ask(session, op, *rest)
-
-        monkeypatch.setattr(VolumeSession, "request", meet)
-        await bucket.rename("from", "to")
-        assert injected
-        assert await names_in(bucket) == ["to"]
-        assert await bucket.get("to") == (b"newer" if event == "changed" else some_bytes(MiB))
-
-
-async def test_cancelled_copy_deletes_temporary_snapshot(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A copy needs a snapshot only while a node runs an older release."""
-    monkeypatch.setattr(copying, "LEVEL_WITH_KEY_MUTATIONS", 1 << 30)
-    async with aio.open(tmp_path / "store") as store:
-        bucket = await store.create_bucket("b")
-        await bucket.put("from", some_bytes(MiB))
-        ask = VolumeSession.request
-        scope = trio.CancelScope()
-
-        async def cancel(session: VolumeSession, op: Any, *rest: Any) -> Any:
-            if isinstance(op, Restore):
-                assert len(await bucket.snapshots()) == 1
-                scope.cancel()
-            return await ask(session, op, *rest)
-
-        monkeypatch.setattr(VolumeSession, "request", cancel)
-        with scope:
-            await bucket.copy("from", "to")
-        assert scope.cancelled_caught
-        assert await bucket.snapshots() == []

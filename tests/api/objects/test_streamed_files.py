@@ -22,10 +22,9 @@ import trio
 import blockstore
 import blockstore.asyncio
 from blockstore import aio
-from blockstore.codec.feature_level import LEVEL
 from blockstore.codec.messages import HIDDEN, ListKeys
 from blockstore.errors import AlreadyExists, InvalidRequest, Unavailable
-from blockstore.objects import file_uploads, part_writer, write_buffer
+from blockstore.objects import part_writer, write_buffer
 from blockstore.objects.file_uploads import FileUploads
 from blockstore.objects.multipart import MultipartUploads
 from tests.support.waiting import LIMIT_SECONDS
@@ -152,14 +151,6 @@ def test_exclusive_mode_loses_to_a_concurrent_put(blocking: blockstore.Bucket) -
         file.close()
     assert blocking.get("a") == b"theirs"
     assert not blocking._run(count_hidden)
-
-
-def test_older_cluster_gets_no_parts(blocking: blockstore.Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(file_uploads, "LEVEL_WITH_FILE_UPLOADS", LEVEL + 1)
-    with blocking.open("a", "wb") as file:
-        file.write(DATA)
-        assert not blocking._run(count_hidden)
-    assert blocking.get("a") == DATA
 
 
 @pytest.mark.usefixtures("no_local_disk")

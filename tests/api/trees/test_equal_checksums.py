@@ -8,7 +8,6 @@ import pytest
 
 import blockstore
 from blockstore.codec.checksum import crc32c
-from blockstore.control.state.views import Views
 from blockstore.ids import MiB
 from tests.support.equal_checksums import checksummed
 
@@ -31,11 +30,9 @@ def test_the_test_data_has_equal_checksums():
     assert crc32c(b"before" + first + b"after") == crc32c(b"before" + second + b"after")
 
 
-@pytest.mark.parametrize("level", [4, 5])
 @pytest.mark.parametrize(("offset", "size"), [(4096, 4096), (MiB + 8192, 4096), (MiB, MiB)])
-def test_tree_rollback_restores_data_with_an_equal_checksum(store, monkeypatch, level, offset, size):
-    monkeypatch.setattr(Views, "common_level", lambda _: level)
-    tree = store.create_file_tree(f"rollback-{level}-{offset}")
+def test_tree_rollback_restores_data_with_an_equal_checksum(store, offset, size):
+    tree = store.create_file_tree(f"rollback-{offset}")
     tree.write("/image", b"x" * 3 * MiB)
     overwrite(tree, "/image", offset, checksummed(1, size))
     original = tree.read("/image")

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from blockstore.admin.diagnosis import check_level
 from blockstore.admin.node_info import NodeVitals
 from blockstore.admin.upgrade_plan import plan_upgrade
-from blockstore.codec.feature_level import LEVEL, LEVELS
+from blockstore.codec.feature_level import LEVEL, LEVEL_MIN, LEVELS, RELEASE_MIN
 from blockstore.codec.messages import Vitals
 from blockstore.control.health.checks.machines import check_releases
 from blockstore.control.health.findings import Finding
@@ -33,7 +33,8 @@ def parse_version(release: str) -> tuple[int, ...]:
 
 def test_each_new_level_has_a_new_release_number() -> None:
     """Otherwise pip takes the new build for the installed one and installs nothing."""
-    assert list(FIRST_RELEASE_OF_LEVEL) == [level for level in LEVELS if level >= 4]
+    assert list(FIRST_RELEASE_OF_LEVEL) == [*range(4, LEVEL_MIN + 1), *LEVELS]
+    assert FIRST_RELEASE_OF_LEVEL[LEVEL_MIN] == RELEASE_MIN
     versions = [parse_version(release) for release in FIRST_RELEASE_OF_LEVEL.values()]
     assert all(earlier < later for earlier, later in pairwise(versions))
     assert parse_version(RELEASE) >= versions[-1]

@@ -18,6 +18,7 @@ from blockstore.api.store_methods.base import StoreResources
 from blockstore.client.cluster import ClusterSession
 from blockstore.codec import messages as m
 from blockstore.codec.checksum import crc32c
+from blockstore.codec.feature_level import LEVEL
 from blockstore.errors import (
     AlreadyExists,
     BlockStoreError,
@@ -203,7 +204,7 @@ class FakeStore:
             for number, address in self.addresses.items()
         )
         volume = volumes.get(name)
-        return m.View("fake", revision, self.leader, nodes, volume.view() if volume else None)
+        return m.View("fake", revision, self.leader, nodes, volume.view() if volume else None, level=LEVEL)
 
     def _control(self, node: NodeId, message: object) -> object:
         changes = (m.CreateVolume, m.DeleteVolume, m.CreateCredential, m.RevokeCredential)
@@ -452,6 +453,7 @@ async def opened_store(
     async with MemoryNetwork(clock) as network:
         fake = FakeStore(network)
         cluster = ClusterSession(TrioCaller(network, clock), (Address("node", seed),), random.Random(1))
+        cluster.forwarding.is_enabled = False  # The fake nodes accept only direct appends.
 
         @asynccontextmanager
         async def opening() -> AsyncGenerator[StoreResources]:

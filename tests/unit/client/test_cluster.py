@@ -12,6 +12,7 @@ import trio
 import trio.testing
 
 from blockstore.client.cluster import AttemptLog, ClusterSession
+from blockstore.codec.feature_level import LEVEL
 from blockstore.codec.messages import NodeView, View
 from blockstore.errors import BlockStoreError, Busy, DeadlineExceeded, PermissionDenied, Unavailable
 from blockstore.ids import DiskId, NodeId
@@ -25,7 +26,7 @@ CLIENT = Peer("client", "tester", "admin")
 
 def view(name: str, cluster_id: str, revision: int = 1, port: int = 1) -> View:
     node = NodeView(NodeId(1), "node", port, "/lanes.sock", "here", (), True, (DiskId(1),), "print")
-    return View(name, revision, NodeId(1), (node,), None, cluster_id)
+    return View(name, revision, NodeId(1), (node,), None, cluster_id, level=LEVEL)
 
 
 class Nodes:

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from blockstore.codec.files.control_record import ClusterRecord, Transaction, encode_record
+from blockstore.codec.messages import FaultTolerance
 from blockstore.control.health.safety import NodeReport, classify_disks, members_digest
 from blockstore.control.state.machine import ControlState
 from blockstore.control.state.views import CLUSTER, Views
 from blockstore.control.transactions import commands
 from blockstore.control.transactions.commands import NodeEndpoints
-from blockstore.ids import DiskId, GiB, NodeId, RequestId, SessionId
-from blockstore.placement.fault_tolerance import fault_tolerance_of
+from blockstore.ids import DiskId, GiB, NodeId, RequestId, SessionId, VolumeId
+from blockstore.placement.fault_tolerance import DiskLocations, fault_tolerance_of
 from blockstore.placement.policy import Policy
 
 
@@ -101,33 +102,40 @@ Chunks = tuple[tuple[tuple[int, ...], int], ...]
 """For each chunk, the disks of its fragments (0 if missing) and how many may be lost."""
 
 
+def build_tolerances(
+    views: Views, owner: NodeId, where: DiskLocations, chunks: Mapping[str, Chunks]
+) -> tuple[tuple[tuple[VolumeId, ...], FaultTolerance], ...]:
+    """Return the fault tolerance of each of the owner's volumes.
+
+    A volume that is absent from `chunks` has its journal and one chunk in each group of its policy.
+    """
+    rows = []
+    for volume in views.volumes_of(owner):
+        policy = views.policy(volume.policy)
+        assert policy is not None
+        m = Policy.parse(volume.policy).m
+        usual = [(group, m) for group in policy.groups]
+        usual += [(part.disks, len(part.disks) - 1) for part in volume.journal]
+        rows.append(((volume.volume,), fault_tolerance_of(chunks.get(volume.name, usual), where)))
+    return tuple(rows)
+
+
 def build_owner_reports(
     cluster: ControlStateHarness,
     live: Collection[NodeId],
     chunks: Mapping[str, Chunks] | None = None,
     suspect: Collection[DiskId] = (),
 ) -> dict[NodeId, NodeReport]:
-    """Return what live nodes report about the volumes they own.
-
-    A volume that is absent from `chunks` has its journal and one chunk in each group of its policy.
-    """
+    """Return what live nodes report about the volumes they own."""
     views, chunks = cluster.views, chunks or {}
     where = classify_disks(views, live, suspect)
     reports: dict[NodeId, NodeReport] = {}
     for node in live:
         owned = views.volumes_of(node)
-        rows = []
-        for volume in owned:
-            policy = views.policy(volume.policy)
-            assert policy is not None
-            m = Policy.parse(volume.policy).m
-            usual = [(group, m) for group in policy.groups]
-            usual += [(part.disks, len(part.disks) - 1) for part in volume.journal]
-            rows.append(((volume.volume,), fault_tolerance_of(chunks.get(volume.name, usual), where)))
         silent = tuple(cluster.nodes - set(live))
         reports[node] = NodeReport(
             owned=tuple(volume.volume for volume in owned),
-            tolerances=tuple(rows),
+            tolerances=build_tolerances(views, node, where, chunks),
             silent=silent,
             members=members_digest(views),
         )

@@ -14,7 +14,7 @@ from blockstore.codec.files.control_record import ClusterRecord, CredentialRecor
 from blockstore.codec.messages import CreateVolume, JoinNode, JoinResponse, Ok, Ping, View, WireMessage
 from blockstore.control.bootstrap import bootstrap_cluster, bootstrap_node
 from blockstore.control.capacities import DiskSpace
-from blockstore.control.health.safety import NodeReport
+from blockstore.control.health.safety import NodeReport, classify_disks, members_digest
 from blockstore.control.service import ControlPlane
 from blockstore.control.transactions.commands import NodeEndpoints
 from blockstore.errors import BlockStoreError
@@ -26,6 +26,7 @@ from tests.support.simulator.bus import SimBusCarrier as BusCarrier
 from tests.support.simulator.disk import SimDisk
 from tests.support.simulator.net import SimRpcCarrier as LaneCarrier
 from tests.support.waiting import async_wait_until
+from tests.unit.control.cluster_state import build_tolerances
 
 ADMIN = Peer("client", "root", "admin", "f" * 64)
 WALL = 1_700_000_000.0
@@ -129,8 +130,13 @@ class SimControlCluster:
         )
 
         def facts() -> NodeReport:
-            owned = machine.running.views.volumes_of(machine.node)
-            return replace(machine.facts, owned=tuple(volume.volume for volume in owned))
+            views = machine.running.views
+            owned = tuple(volume.volume for volume in views.volumes_of(machine.node))
+            if machine.facts.tolerances is not None or not owned:
+                return replace(machine.facts, owned=owned)
+            where = classify_disks(views, {node.node for node in views.nodes()}, machine.facts.suspect)
+            tolerances = build_tolerances(views, machine.node, where, {})
+            return replace(machine.facts, owned=owned, tolerances=tolerances, members=members_digest(views))
 
         def handle(call: IncomingCall) -> None:
             if isinstance(call.message, Ping):

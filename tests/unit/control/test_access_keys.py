@@ -11,10 +11,8 @@ from msgspec.structs import replace
 from blockstore.client.access_keys import create_access_key, fetch_access_key
 from blockstore.client.cluster import ClusterSession
 from blockstore.codec.access_key import derive_secret
-from blockstore.codec.files.control_record import Transaction, encode_record
 from blockstore.codec.messages import CreateAccessKey, FetchAccessKey, RevokeCredential
 from blockstore.control.admission import admit, listed_fingerprints
-from blockstore.control.state.views import node_key
 from blockstore.control.transactions import credentials
 from blockstore.errors import (
     AlreadyExists,
@@ -25,7 +23,6 @@ from blockstore.errors import (
     TransactionConflict,
     Unavailable,
 )
-from blockstore.ids import NodeId
 from blockstore.runtime.interfaces import Peer
 from blockstore.runtime.trio_caller import TrioCaller
 from tests.unit.control.cluster_state import ControlStateHarness, fingerprint
@@ -148,18 +145,8 @@ def test_recreated_key_gets_a_new_secret() -> None:
         credentials.get_created_key(cluster.views, first, ADMIN)
 
 
-def test_edit_role_and_buckets_need_feature_level() -> None:
-    cluster = ControlStateHarness(3)
-    older = encode_record(replace(cluster.views.node(NodeId(2)), level=3))
-    cluster.apply(Transaction(cluster.requests.next(), (), ((node_key(NodeId(2)), older),)))
-    create(cluster, "plain")
-    with pytest.raises(InvalidRequest, match=r"(?i)node 2.*buckets"):
-        create(cluster, "app", "write", "photos")
-    with pytest.raises(InvalidRequest, match=r"(?i)node 2.*role edit"):
-        create(cluster, "app", "edit")
-    with pytest.raises(InvalidRequest, match="role edit"):
-        certify(cluster, "app", "edit", fingerprint(100))
-    cluster.start(2)
+def test_buckets_of_a_key_are_sorted_and_distinct() -> None:
+    cluster = ControlStateHarness(1)
     create(cluster, "app", "edit", "photos", "logs", "photos")
     assert credentials.get_access_key(cluster.views, "app", ADMIN).buckets == ("logs", "photos")
 

@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import pytest
 from msgspec.structs import replace
 
 from blockstore.codec.messages import ArchiveCheck, RecordArchiveCheck, SetArchiveAccess
 from blockstore.control.health.checks.archives import OBSTACLES, archive_metrics
 from blockstore.control.transactions.archive_watch import find_due, record_check, set_access
-from blockstore.errors import InvalidRequest
 from tests.unit.control.test_archives import LOGS, ArchiveHarness
 
 DAY = 86_400.0
 
 
 class WatchHarness(ArchiveHarness):
-    def __init__(self, level: int = 6) -> None:
-        super().__init__(level)
+    def __init__(self) -> None:
+        super().__init__()
         self.change("begin", "commit")
 
     def report(self, outcome: str, **fields) -> str:
@@ -57,10 +55,3 @@ def test_the_leader_or_the_assigned_node_checks_daily() -> None:
         set_access(state.views, SetArchiveAccess("/vault", 1, "key", (), state.cluster.requests.next()))
     )
     assert checkers(10) == [1]
-
-
-def test_nothing_is_checked_below_level_6() -> None:
-    state = WatchHarness(level=5)
-    assert not find_due(state.views, 1, DAY, is_leader=True)
-    with pytest.raises(InvalidRequest):
-        state.report("intact")

@@ -9,10 +9,9 @@ from blockstore.codec.files.control_record import Transaction
 from blockstore.codec.messages import ArchiveView, ChangeArchive
 from blockstore.control.transactions import commands
 from blockstore.control.transactions.archives import change_archive
-from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, PreconditionFailed, TransactionConflict
+from blockstore.errors import AlreadyExists, NotFound, PreconditionFailed, TransactionConflict
 from blockstore.ids import VolumeId
 from tests.unit.control import test_recovery as recovery
-from tests.unit.control.test_audit_trail import set_level
 
 LOGS = ArchiveView("logs", "bucket", "archiving", "/vault", "id", "logs.archive-1", VolumeId(1), "archives/a")
 
@@ -20,9 +19,8 @@ LOGS = ArchiveView("logs", "bucket", "archiving", "/vault", "id", "logs.archive-
 class ArchiveHarness:
     """A control plane state with the bucket `logs`."""
 
-    def __init__(self, level: int = 5) -> None:
+    def __init__(self) -> None:
         self.cluster = recovery.cluster("logs")
-        set_level(self.cluster, level)
         self.views = self.cluster.views
 
     def build(self, action: str, archive: ArchiveView = LOGS) -> Transaction | None:
@@ -33,11 +31,6 @@ class ArchiveHarness:
     def change(self, *actions: str) -> None:
         for action in actions:
             self.cluster.apply(self.build(action))
-
-
-def test_nothing_is_written_below_level_5() -> None:
-    with pytest.raises(InvalidRequest):
-        ArchiveHarness(level=4).build("begin")
 
 
 def test_commit_deletes_the_volume_and_reserves_its_name() -> None:

@@ -24,7 +24,7 @@ from blockstore.codec.messages import (
 from blockstore.control.admission import admit, listed_fingerprints
 from blockstore.control.state import audit_trail
 from blockstore.control.state.views import node_key
-from blockstore.control.transactions import credential_rotation, credentials, delete_logging, node_keys
+from blockstore.control.transactions import credential_rotation, credentials, node_keys
 from blockstore.errors import InvalidRequest, NotFound, PermissionDenied, PreconditionFailed
 from blockstore.ids import NodeId
 from blockstore.runtime.interfaces import Peer
@@ -35,17 +35,9 @@ OLD, NEW, NEWER = fingerprint(901), fingerprint(902), fingerprint(903)
 ONE = NodeId(1)
 
 
-def set_level(cluster: ControlStateHarness, level: int) -> None:
-    puts = [
-        (node_key(node.node), encode_record(replace(node, level=level))) for node in cluster.views.nodes()
-    ]
-    cluster.apply(Transaction(cluster.requests.next(), (), tuple(puts)))
-
-
 @pytest.fixture
 def cluster() -> ControlStateHarness:
     harness = ControlStateHarness(1)
-    set_level(harness, 5)
     request = harness.requests.next()
     harness.apply(
         credentials.create_credential(
@@ -135,20 +127,6 @@ def test_pages_return_every_event_once(cluster, monkeypatch: pytest.MonkeyPatch)
         pages.append([event.subject for event in page.events])
         after = page.next
     assert pages == [["a", "b"], ["c"]]
-
-
-def test_nothing_is_written_below_level_5(cluster) -> None:
-    set_level(cluster, 4)
-    revision, request = cluster.views.revision, cluster.requests.next()
-    append(cluster, "snapshot-deleted", "s")
-    assert cluster.views.revision == revision
-    for attempt in (
-        lambda: rotate(cluster, OLD, NEW, 10),
-        lambda: delete_logging.set_delete_logging(cluster.views, SetDeleteLogging("v", True, request)),
-        lambda: node_keys.register_next_key(cluster.views, RegisterNodeKey(ONE, "", b"", b"", request), NEW),
-    ):
-        with pytest.raises(InvalidRequest, match="Upgrade"):
-            attempt()
 
 
 async def test_a_new_leader_ends_the_overlap(autojump_clock: MockClock) -> None:

@@ -25,7 +25,6 @@ from blockstore.runtime.interfaces import Peer
 from tests.unit.control import test_recovery as recovery
 from tests.unit.control.cluster_state import ControlStateHarness
 from tests.unit.control.sim_cluster import refused, sim_cluster
-from tests.unit.control.test_audit_trail import set_level
 from tests.unit.control.test_recovered_state import put
 
 PHOTOS, OTHER = VolumeId(1), VolumeId(2)
@@ -33,9 +32,7 @@ PHOTOS, OTHER = VolumeId(1), VolumeId(2)
 
 @pytest.fixture
 def cluster() -> ControlStateHarness:
-    harness = recovery.cluster("photos", "other")
-    set_level(harness, 7)
-    return harness
+    return recovery.cluster("photos", "other")
 
 
 def change(
@@ -79,20 +76,6 @@ def test_a_change_that_loses_to_the_deletion_reaches_no_bucket(cluster) -> None:
     with pytest.raises(NotFound):
         bucket_settings.get_settings(cluster.views, "photos", PHOTOS)
     assert not stored_keys(cluster.views)
-
-
-def test_nothing_is_written_below_level_5(cluster) -> None:
-    set_level(cluster, 4)
-    with pytest.raises(InvalidRequest, match="Upgrade"):
-        change(cluster, "tags", "{}")
-
-
-@pytest.mark.parametrize("name", ["ownership", "public-access-block"])
-def test_restrictions_need_level_7(cluster, name: str) -> None:
-    set_level(cluster, 6)
-    cluster.apply(change(cluster, "policy", "{}"))
-    with pytest.raises(InvalidRequest, match="Upgrade"):
-        change(cluster, name, "{}")
 
 
 @pytest.mark.parametrize("order", [1, -1])

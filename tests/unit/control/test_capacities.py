@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import pytest
 import trio
-from msgspec.structs import replace
 from trio.testing import MockClock
 
 from blockstore.codec.files.control_record import DiskRecord, Transaction, encode_record
 from blockstore.control import announcer
 from blockstore.control.capacities import CAPACITY_MIN, DiskSpace, update_capacities
 from blockstore.control.service import ControlPlane
-from blockstore.control.state.views import disk_key, node_key
+from blockstore.control.state.views import disk_key
 from blockstore.ids import DiskId, GiB, MiB, NodeId
 from tests.unit.control.cluster_state import ControlStateHarness
 from tests.unit.control.sim_cluster import sim_cluster
@@ -111,11 +110,3 @@ def test_nodes_on_one_file_system_count_it_once() -> None:
     revision = cluster.views.revision
     report(cluster, 1, DiskSpace(10 * GiB, 60 * GiB, "shared"))
     assert cluster.views.revision == revision
-
-
-def test_file_systems_are_not_recorded_while_a_node_is_older() -> None:
-    cluster = ControlStateHarness(2)
-    older = encode_record(replace(cluster.views.node(NodeId(2)), level=4))
-    cluster.apply(Transaction(cluster.requests.next(), (), ((node_key(NodeId(2)), older),)))
-    assert report(cluster, 1, DiskSpace(0, 60 * GiB, "shared"))[0] == 60 * GiB
-    assert [disk.file_system for disk in cluster.views.disks()] == ["", ""]

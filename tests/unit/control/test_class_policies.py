@@ -1,4 +1,4 @@
-"""Disk classes in policies, group tables, rebalancing and recovery, and what older releases see of them."""
+"""Disk classes in policies, group tables, rebalancing and recovery."""
 
 from __future__ import annotations
 
@@ -7,13 +7,10 @@ import random
 import pytest
 
 from blockstore.admin.stored_policy import pin_stored_domain
-from blockstore.client.exact_policies import with_exact_policies
 from blockstore.codec.files.superblock import Superblock, decode_superblock, encode_superblock
-from blockstore.codec.messages import Volumes
 from blockstore.control.recovery import recover
 from blockstore.control.state.group_table import choose_policy, tables_due, topology_of
 from blockstore.control.state.views import volume_views
-from blockstore.control.transactions import commands
 from blockstore.control.transactions.decommission import replace_disk
 from blockstore.control.transactions.disk_classes import change_class
 from blockstore.errors import InvalidRequest
@@ -113,24 +110,10 @@ def test_disk_that_a_volume_needs_keeps_its_class(disk: int, name: str) -> None:
         set_class(cluster, disk, name)
 
 
-def test_classes_and_older_nodes_exclude_each_other() -> None:
-    with pytest.raises(InvalidRequest, match="older release"):
-        cluster_with(1, 1).join(3, started=False)
-    cluster = cluster_with(3, 0)
-    cluster.join(4, started=False)
-    with pytest.raises(InvalidRequest, match="older release"):
-        set_class(cluster, 1, "hdd")
-    with pytest.raises(InvalidRequest, match="older release"):
-        choose_policy(cluster.views, COLD)
-
-
-def test_older_clients_neither_see_nor_remove_the_class() -> None:
+def test_clients_see_the_class() -> None:
     cluster = cluster_with(3, 3)
     cluster.create("cold", COLD)
-    sent, request = Volumes(volume_views(cluster.views)), cluster.requests.next()
-    assert [view.policy for view in sent.volumes] == ["replicated(3)"]
-    assert [view.policy for view in with_exact_policies(sent).volumes] == [COLD]
-    assert commands.change_policy(cluster.views, name="cold", policy="replicated(3)", request=request) is None
+    assert [view.policy for view in volume_views(cluster.views)] == [COLD]
 
 
 def test_replacement_keeps_the_class() -> None:

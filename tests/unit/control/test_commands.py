@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from blockstore.codec.feature_level import LEVEL
+from blockstore.codec.feature_level import LEVEL, LEVEL_MIN
 from blockstore.codec.files.control_record import CredentialRecord, Transaction, encode_record
 from blockstore.control.assignment import with_owner
 from blockstore.control.capacities import DiskSpace
@@ -243,17 +243,17 @@ def test_start_records_incarnation_and_address() -> None:
     assert disk.capacity == 5 * GiB
 
 
-def test_the_common_level_is_that_of_the_oldest_member() -> None:
+def test_the_common_level_is_that_of_the_oldest_member_but_at_least_the_minimum() -> None:
     cluster = ControlStateHarness()
-    assert cluster.views.common_level() == 0
+    assert cluster.views.common_level() == LEVEL_MIN
     cluster.join(1, started=False)
     cluster.join(2, started=False)  # As if through a release that ignores the feature level.
-    assert cluster.views.common_level() == 0
+    assert cluster.views.common_level() == LEVEL_MIN
     cluster.start(1)
     assert [node.level for node in cluster.views.nodes()] == [LEVEL, 0]
-    assert cluster.views.common_level() == 0
+    assert cluster.views.common_level() == LEVEL_MIN
     cluster.start(2)
-    assert cluster.views.common_level() == LEVEL > 0
+    assert cluster.views.common_level() == LEVEL
 
 
 def test_dropped_feature_level_is_reported_again() -> None:
@@ -264,7 +264,7 @@ def test_dropped_feature_level_is_reported_again() -> None:
     assert record is not None
     older = replace(record, zone=("b",), level=0)  # what an older release writes reads like this
     cluster.apply(Transaction(cluster.requests.next(), (), ((node_key(NodeId(1)), encode_record(older)),)))
-    assert cluster.views.common_level() == 0
+    assert cluster.views.common_level() == LEVEL_MIN
     cluster.apply(commands.update_level(cluster.views, node=NodeId(1), request=cluster.requests.next()))
     assert cluster.views.node(NodeId(1)) == replace(record, zone=("b",))
     assert commands.update_level(cluster.views, node=NodeId(9), request=cluster.requests.next()) is None

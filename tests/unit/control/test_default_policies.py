@@ -6,7 +6,6 @@ from collections.abc import Collection, Mapping
 
 import msgspec
 import pytest
-from msgspec.structs import replace
 
 from blockstore.codec.files.control_record import Transaction, encode_record
 from blockstore.codec.messages import Fact
@@ -14,7 +13,7 @@ from blockstore.control.health.checks.default_policies import check_default_poli
 from blockstore.control.health.findings import Finding
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.state.default_policies import plan_raises, raise_default_policy
-from blockstore.control.state.views import node_key, volume_key
+from blockstore.control.state.views import volume_key
 from blockstore.control.transactions import commands
 from blockstore.control.transactions.decommission import add_disk, remove_node
 from blockstore.errors import TransactionConflict
@@ -110,7 +109,6 @@ def test_change_without_a_policy_returns_to_the_default() -> None:
 def test_only_writable_nodes_count() -> None:
     cluster = GrowingCluster(2)
     cluster.join(3, started=False)
-    cluster.put(node_key(3), encode_record(replace(cluster.views.node(3), level=6)))
     assert cluster.raised(avoided={2}) == ONE
     assert cluster.raised() == "replicated(2)"
     cluster.start(3)
@@ -148,14 +146,6 @@ def test_clone_is_raised_and_flattened_if_it_fits(used_mib: int, is_flattened: b
     ))  # fmt: skip
     assert cluster.raised({1: used_mib}) == views.volume(2).policy == "replicated(3)"
     assert views.clone(2).flatten == is_flattened
-
-
-def test_nothing_is_raised_while_a_node_runs_an_older_release() -> None:
-    cluster = GrowingCluster()
-    cluster.put(node_key(3), encode_record(replace(cluster.views.node(3), level=5)))
-    assert cluster.raised() == ONE
-    cluster.start(3)
-    assert cluster.raised() == "replicated(3)"
 
 
 @pytest.mark.parametrize(("kind", "noun"), [("bucket", "bucket"), ("block", "block"), ("tree", "fs")])

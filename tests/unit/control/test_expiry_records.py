@@ -21,7 +21,6 @@ from blockstore.schedules.expiry_passes import DAY_SECONDS as DAY
 from blockstore.schedules.expiry_passes import RETRY_SECONDS
 from tests.unit.control import test_recovery as recovery
 from tests.unit.control.sim_cluster import refused, sim_cluster
-from tests.unit.control.test_audit_trail import set_level
 
 LOGS = VolumeId(1)
 
@@ -29,9 +28,8 @@ LOGS = VolumeId(1)
 class ExpiryHarness:
     """A control plane state with the bucket `logs`. Times are in days."""
 
-    def __init__(self, level: int = 5) -> None:
+    def __init__(self) -> None:
         self.cluster = recovery.cluster("logs", "other")
-        set_level(self.cluster, level)
         self.views = self.cluster.views
 
     @property
@@ -182,7 +180,7 @@ def test_no_record_outlives_its_bucket(control: ExpiryHarness) -> None:
         control.change("confirm")
 
 
-def test_a_tree_has_a_record_only_without_rules_and_from_level_8() -> None:
+def test_a_tree_has_a_record_only_without_rules() -> None:
     cluster = recovery.cluster()
     cluster.create("files", "replicated(3)", kind="tree")
 
@@ -190,19 +188,13 @@ def test_a_tree_has_a_record_only_without_rules_and_from_level_8() -> None:
         message = ChangeExpiry(VolumeId(1), action, cluster.requests.next(), b"a", 0)
         cluster.apply(expiry_records.change_record(cluster.views, message, DAY))
 
-    for level, refused_action in ((7, "register"), (8, "confirm"), (8, "suspend")):
-        set_level(cluster, level)
+    for refused_action in ("confirm", "suspend"):
         with pytest.raises(NotFound):
             change(refused_action)
     change("register")
     assert len(cluster.views.expiries()) == 1
     cluster.apply(commands.delete_volume(cluster.views, name="files", request=cluster.requests.next()))
     assert cluster.views.expiries() == ()
-
-
-def test_nothing_is_written_below_level_5() -> None:
-    with pytest.raises(InvalidRequest, match="older release"):
-        ExpiryHarness(4).change("confirm")
 
 
 def test_invalid_input_is_refused(control: ExpiryHarness) -> None:

@@ -72,7 +72,7 @@ def test_majority_is_needed_without_a_leader() -> None:
     assert judge_node({8: remembered(), 9: remembered()}, 2, 60.0) is False, "they have no vote"
 
 
-def test_older_release_peers_raise_no_objection() -> None:
+def test_peers_that_remember_nothing_raise_no_objection() -> None:
     assert judge_node({1: PeerHistory(), 2: PeerHistory()}) is True
 
 

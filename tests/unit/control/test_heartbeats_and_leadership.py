@@ -41,7 +41,8 @@ from tests.unit.control.summary import state_of
 
 
 def beat(number: int, incarnation: int = 1, **fields: object) -> bytes:
-    return BusWire().encode_bus(Heartbeat(NodeId(number), incarnation, 1.0, **fields))  # type: ignore[arg-type]
+    heartbeat = Heartbeat(NodeId(number), incarnation, 1.0, release="test", **fields)  # type: ignore[arg-type]
+    return BusWire().encode_bus(heartbeat)
 
 
 async def test_only_own_heartbeat_marks_node_live(autojump_clock: MockClock) -> None:

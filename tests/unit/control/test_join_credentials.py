@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from blockstore.codec.credential import create_authority
 from blockstore.codec.feature_level import LEVEL
-from blockstore.codec.files.control_record import Transaction, encode_record
+from blockstore.codec.files.control_record import Transaction
 from blockstore.codec.join_credential import JoinCredential, issue_join_credential
 from blockstore.codec.messages import (
     CreateAccessKey,
@@ -22,11 +22,10 @@ from blockstore.codec.messages import (
     RevokeCredential,
 )
 from blockstore.control.admission import decide_admission, listed_fingerprints
-from blockstore.control.state.views import node_key
 from blockstore.control.transactions import credentials
-from blockstore.control.transactions.credentials import JOIN_SECONDS, consume_join_credential, is_expired
+from blockstore.control.transactions.credentials import JOIN_SECONDS, is_expired
 from blockstore.errors import InvalidRequest, PermissionDenied
-from blockstore.ids import GiB, NodeId
+from blockstore.ids import GiB
 from blockstore.runtime.interfaces import Peer
 from tests.unit.control.cluster_state import ControlStateHarness, fingerprint
 from tests.unit.control.sim_cluster import SimControlCluster, sim_cluster
@@ -163,24 +162,7 @@ def test_a_clock_that_ran_ahead_does_not_lengthen_the_hour() -> None:
     assert over == [True, False, False, False, True]
 
 
-def test_join_credential_needs_feature_level() -> None:
-    cluster = ControlStateHarness(2)
-    cluster.apply(listing(cluster))
-    older = encode_record(replace(cluster.views.node(NodeId(2)), level=3))
-    cluster.apply(Transaction(cluster.requests.next(), (), ((node_key(NodeId(2)), older),)))
-    with pytest.raises(InvalidRequest, match=r"(?i)node 2.*release"):
-        listing(cluster)
-    with pytest.raises(InvalidRequest, match=r"(?i)node 2.*release"):
-        consume_join_credential(
-            cluster.views,
-            cluster.views.credential("new"),
-            Transaction(cluster.requests.next(), (), ()),
-            fingerprint(71),
-        )
-
-
-def test_older_node_cannot_match_the_fingerprint() -> None:
-    """Older releases grant read access to any unknown role."""
+def test_fingerprint_is_stored_in_a_form_that_no_certificate_matches() -> None:
     cluster = ControlStateHarness(1)
     cluster.apply(listing(cluster))
     assert cluster.views.credential("new").fingerprint != fingerprint(70)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from blockstore.codec.feature_level import LEVEL
+from blockstore.codec.feature_level import LEVEL, LEVEL_MIN
 from blockstore.codec.messages import JoinNode
 from blockstore.control.transactions import commands
 from blockstore.errors import InvalidRequest, TransactionConflict
@@ -20,10 +20,12 @@ async def test_older_node_cannot_join_an_upgraded_cluster(level, autojump_clock)
         assert [node.level for node in cluster.running[0].views.nodes()] == [LEVEL]
 
 
-def test_older_node_can_join_until_the_last_member_is_upgraded():
+def test_node_of_the_previous_release_can_join_until_the_last_member_is_upgraded():
     cluster = ControlStateHarness(1)
     cluster.join(2, started=False)
-    commands.check_joining_level(cluster.views, 0)
+    commands.check_joining_level(cluster.views, LEVEL_MIN)
+    with pytest.raises(InvalidRequest, match="Upgrade the node"):
+        commands.check_joining_level(cluster.views, LEVEL_MIN - 1)
     joining = commands.join_node(
         cluster.views,
         listening=listening(3),

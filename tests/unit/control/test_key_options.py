@@ -7,13 +7,11 @@ from msgspec.structs import replace
 
 from blockstore import AccessKey, config
 from blockstore.client.access_keys import create_access_key, fetch_access_key
-from blockstore.codec.files.control_record import Transaction, encode_command, encode_record
+from blockstore.codec.files.control_record import encode_command
 from blockstore.codec.messages import CreateExtendedKey, FetchAccessKey, RevokeCredential, RotateCredential
 from blockstore.codec.sealed_secret import seal_secret, unseal_secret
-from blockstore.control.state.views import node_key
 from blockstore.control.transactions import credential_rotation, credentials
 from blockstore.errors import AlreadyExists, BlockStoreError, Corrupt, InvalidRequest, PermissionDenied
-from blockstore.ids import NodeId
 from tests.unit.control.cluster_state import ControlStateHarness, fingerprint
 from tests.unit.control.sim_cluster import ADMIN, sim_cluster
 from tests.unit.control.test_access_keys import GRANT_KEY, certify, create, revoke, session_at
@@ -93,17 +91,6 @@ def test_invalid_option_is_refused(wrong) -> None:
     with pytest.raises(InvalidRequest) as refused:
         register(ControlStateHarness(1), **wrong)
     assert (wrong.get("secret") or SECRET) not in str(refused.value)
-
-
-def test_options_need_feature_level_5() -> None:
-    cluster = ControlStateHarness(3)
-    older = encode_record(replace(cluster.views.node(NodeId(2)), level=4))
-    cluster.apply(Transaction(cluster.requests.next(), (), ((node_key(NodeId(2)), older),)))
-    for option in ({"secret": None}, {"prefixes": ()}):
-        with pytest.raises(InvalidRequest, match="Node 2"):
-            register(cluster, **option)
-    with pytest.raises(InvalidRequest, match="Node 2"):
-        create(cluster, "AKIA")
 
 
 def test_only_an_identical_creation_is_repeatable() -> None:

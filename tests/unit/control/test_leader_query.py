@@ -1,4 +1,4 @@
-"""Forwarding status requests to a leader that hangs, is older or is missing."""
+"""Forwarding status requests to a leader that hangs or is missing."""
 
 from __future__ import annotations
 
@@ -49,13 +49,9 @@ class FakeStatusPeers:
         return cast("Status | None", await view.fetch(FetchStatus(), trio.current_time() + seconds))
 
 
-async def test_older_leader_is_distinguished_from_followers(autojump_clock: MockClock) -> None:
-    """An older leader lacks the newer health checks."""
-    result = await FakeStatusPeers(1, {(1, ONLY_LEADER): status(1, 0)}).fetch()
-    assert result is not None
-    assert result.seen_by == 0
-    not_leading = {(1, FORWARD_ONCE): status(2, 0), (2, FORWARD_ONCE): status(2, 0)}
-    assert await FakeStatusPeers(0, not_leading).fetch() is None, "each tells its own view"
+async def test_view_that_names_no_source_is_ignored(autojump_clock: MockClock) -> None:
+    unnamed = {(1, FORWARD_ONCE): status(2, 0), (2, FORWARD_ONCE): status(2, 0)}
+    assert await FakeStatusPeers(0, unnamed).fetch() is None
 
 
 async def test_peer_forwards_request_if_leader_is_unknown(autojump_clock: MockClock) -> None:

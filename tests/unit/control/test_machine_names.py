@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from msgspec.structs import replace
 
-from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_MACHINES
-from blockstore.codec.files.control_record import Transaction, encode_record
+from blockstore.codec.feature_level import LEVEL
+from blockstore.codec.files.control_record import Transaction
 from blockstore.codec.messages import CreateCredential
-from blockstore.control.state.views import node_key
 from blockstore.control.transactions import commands, credentials, decommission
 from blockstore.control.transactions.commands import NodeEndpoints
 from blockstore.errors import InvalidRequest, PermissionDenied
@@ -17,11 +15,6 @@ from blockstore.runtime.interfaces import Peer
 from tests.unit.control.cluster_state import ControlStateHarness, fingerprint
 
 CREATED = 10_000.0
-
-
-def set_level(cluster: ControlStateHarness, node: int, level: int) -> None:
-    record = encode_record(replace(cluster.views.node(NodeId(node)), level=level))
-    cluster.apply(Transaction(cluster.requests.next(), (), ((node_key(NodeId(node)), record),)))
 
 
 def endpoints(number: int) -> NodeEndpoints:
@@ -57,10 +50,7 @@ def join(cluster: ControlStateHarness, number: int, machine: str = "m", now: flo
 
 @pytest.fixture
 def cluster() -> ControlStateHarness:
-    cluster = ControlStateHarness(2)
-    for node in (1, 2):
-        set_level(cluster, node, LEVEL)
-    return cluster
+    return ControlStateHarness(2)
 
 
 def test_each_certificate_admits_one_node_in_any_order(cluster) -> None:
@@ -92,7 +82,7 @@ def test_further_nodes_need_the_same_machine_and_hour(cluster) -> None:
         join(cluster, 72, now=CREATED + credentials.JOIN_SECONDS)
 
 
-def test_names_wait_for_the_feature_level(cluster) -> None:
+def test_announced_name_applies_only_to_an_unnamed_node(cluster) -> None:
     def announce(machine: str) -> Transaction | None:
         return commands.update_level(
             cluster.views, node=NodeId(1), request=cluster.requests.next(), machine=machine
@@ -103,12 +93,6 @@ def test_names_wait_for_the_feature_level(cluster) -> None:
             cluster.views, node=NodeId(1), machine=machine, request=cluster.requests.next()
         )
 
-    set_level(cluster, 2, 4)
-    assert announce("saved") is None
-    for refused in (lambda: rename("m"), lambda: create_credential(cluster)):
-        with pytest.raises(InvalidRequest, match="Node 2"):
-            refused()
-    set_level(cluster, 2, LEVEL_WITH_MACHINES)
     cluster.apply(announce("saved"))
     assert cluster.views.machine_of(NodeId(1)) == "saved"
     cluster.apply(rename("renamed"))

@@ -1,8 +1,9 @@
-"""Which requests get the failure domain `machine`, and what older releases see of it."""
+"""Which requests get the failure domain `machine`."""
 
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from blockstore.admin.stored_policy import pin_stored_domain
 from blockstore.client.exact_policies import with_exact_policies
@@ -12,7 +13,6 @@ from blockstore.control.state.group_table import build_table, choose_policy, tab
 from blockstore.control.state.views import volume_views
 from blockstore.control.transactions import commands
 from blockstore.control.transactions.decommission import next_departure
-from blockstore.errors import InvalidRequest
 from blockstore.ids import DiskId, GiB, NodeId
 from blockstore.placement.policy import Policy
 from blockstore.volume.chunks.disk_selection import NO_DISK
@@ -55,31 +55,13 @@ def test_widest_domain_that_fits(layout: str, zones: str, requested: str, chosen
     assert choose_policy(cluster_on(layout, zones).views, requested, prefer_zones=True) == chosen
 
 
-def test_machines_are_not_used_while_a_node_is_older() -> None:
-    cluster = cluster_on("aabc")
-    cluster.join(5, started=False)
-    assert choose_policy(cluster.views, "") == "replicated(3)"
-    with pytest.raises(InvalidRequest, match="older release"):
-        choose_policy(cluster.views, ON_MACHINES)
-
-
-def test_older_node_cannot_join_once_a_policy_names_machines() -> None:
+def test_clients_see_the_domain_also_through_a_node_of_the_previous_release() -> None:
     cluster = cluster_on("aabc")
     cluster.create("photos")
-    with pytest.raises(InvalidRequest, match="older release"):
-        cluster.join(5, started=False)
-
-
-def test_only_current_clients_see_the_domain() -> None:
-    cluster = cluster_on("aabc")
-    cluster.create("photos")
-    sent = Volumes(volume_views(cluster.views))
-    assert [view.policy for view in sent.volumes] == ["replicated(3)"]
-    assert [view.policy for view in with_exact_policies(sent).volumes] == [ON_MACHINES]
-    request = cluster.requests.next()
-    assert (
-        commands.change_policy(cluster.views, name="photos", policy="replicated(3)", request=request) is None
-    )
+    [view] = volume_views(cluster.views)
+    assert view.policy == ON_MACHINES
+    simplified = replace(view, policy="replicated(3)", exact_policy=ON_MACHINES)
+    assert with_exact_policies(Volumes((view, simplified))).volumes == (view, view)
 
 
 def test_tables_are_due_only_when_nodes_share_a_machine() -> None:

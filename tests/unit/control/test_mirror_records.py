@@ -11,7 +11,7 @@ from blockstore.codec.messages import ChangeMirror, ChangePeer, MirrorReport, Re
 from blockstore.control.health.checks.mirrors import check_mirrors, mirror_metrics
 from blockstore.control.health.findings import Finding
 from blockstore.control.recovery import recover
-from blockstore.control.transactions import commands, credentials, mirror_records
+from blockstore.control.transactions import commands, mirror_records
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, TransactionConflict
 from blockstore.ids import NodeId, VolumeId
 from tests.unit.control import test_recovery as recovery
@@ -23,8 +23,8 @@ SECRET = b"the peer's private key"
 class MirrorHarness:
     """A control plane state with the buckets `logs` and `other`."""
 
-    def __init__(self, level: int = 5) -> None:
-        self.cluster = ExpiryHarness(level).cluster
+    def __init__(self) -> None:
+        self.cluster = ExpiryHarness().cluster
         self.views, self.request, self.apply = (
             self.cluster.views,
             self.cluster.requests.next,
@@ -52,19 +52,6 @@ def control() -> MirrorHarness:
     harness = MirrorHarness()
     harness.apply(harness.peer())
     return harness
-
-
-def test_nothing_is_written_below_level_5() -> None:
-    old = MirrorHarness(4)
-
-    def credential():
-        return credentials.create_credential(
-            old.views, name="munich", role="mirror", fingerprint="a" * 64, request=old.request()
-        )
-
-    for build in (old.peer, old.mirror, credential):
-        with pytest.raises(InvalidRequest, match="older release"):
-            build()
 
 
 def test_listings_and_logs_omit_the_credential(control: MirrorHarness) -> None:

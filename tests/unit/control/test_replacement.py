@@ -198,16 +198,14 @@ def change(cluster: ControlStateHarness, node: int, **fields) -> None:
     cluster.apply(Transaction(cluster.requests.next(), (), ((node_key(node), record),)))
 
 
-def test_only_the_replaced_nodes_may_run_an_older_release() -> None:
+def test_dead_member_of_an_older_release_prevents_no_replacement_or_event() -> None:
     cluster = ControlStateHarness(3)
     change(cluster, 3, level=5)
     views, request = cluster.views, cluster.requests.next()
-    replacement.check_request(views, ADMIN, replacing(3, request), [views.node(3)])
-    with pytest.raises(InvalidRequest, match="node 3"):
-        replacement.check_request(views, ADMIN, replacing(2, request), [views.node(2)])
-    for node, n_events in ((2, 0), (3, 1)):
+    for node in (2, 3):
+        replacement.check_request(views, ADMIN, replacing(node, request), [views.node(node)])
         removal = decommission.remove_node(views, node=node, request=request)
-        assert len(with_drain_event(views, removal, views.node(node), 1, 0.0).puts) == n_events
+        assert len(with_drain_event(views, removal, views.node(node), 1, 0.0).puts) == 1
 
 
 def test_other_class_and_several_machines_are_refused() -> None:

@@ -6,17 +6,15 @@ import random
 from contextlib import suppress
 
 import pytest
-from msgspec.structs import replace
 
 from blockstore.codec import messages as m
-from blockstore.codec.feature_level import LEVEL_WITH_SCOPES
-from blockstore.codec.files.control_record import AuditRecord, Transaction, encode_record
+from blockstore.codec.files.control_record import AuditRecord, Transaction
 from blockstore.codec.scope import find_role, format_scope, overlap, parse_scope
 from blockstore.control.admission import admit, decide_admission
 from blockstore.control.state import audit_trail, limits, scopes
 from blockstore.control.state.limits import count_volumes, list_limits
 from blockstore.control.state.machine import ControlState
-from blockstore.control.state.views import Views, node_key
+from blockstore.control.state.views import Views
 from blockstore.control.transactions import (
     commands,
     credential_rotation,
@@ -210,17 +208,6 @@ def test_only_a_scoped_certificate_gets_another_scope():
     for name in ("whole", "editor"):
         with pytest.raises(InvalidRequest):
             cluster.set_scope(name, "b*")
-
-
-def test_scopes_and_limits_wait_for_all_nodes():
-    cluster = Cluster()
-    older = encode_record(replace(cluster.views.nodes()[0], level=LEVEL_WITH_SCOPES - 1))
-    cluster.apply(Transaction(cluster.requests.next(), (), ((node_key(1), older),)))
-    for change in (lambda: cluster.certify("team", 100, "a*"), lambda: cluster.limit("a*", 1)):
-        with pytest.raises(InvalidRequest, match="older release"):
-            change()
-    cluster.create_key("app")
-    assert not fetched_secrets.is_unrecorded(cluster.views, "app", ADMIN)
 
 
 def test_gateway_is_told_the_role_for_each_device():

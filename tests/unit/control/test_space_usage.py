@@ -16,8 +16,7 @@ PERCENT, HDDS = GiB // 100, (4, 5, 6)
 
 
 @pytest.fixture
-def cluster(monkeypatch):
-    monkeypatch.setattr("blockstore.control.health.space_usage.LEVEL_WITH_SPACE_USAGE", 0)
+def cluster():
     return make_cluster()
 
 

@@ -83,9 +83,9 @@ def test_a_wrong_clock_and_an_old_release() -> None:
     )
     assert late.facts[0].what == mentions("node 3", "1 day", "behind")
     assert late.severity == 1
-    old = assess_health(cluster.views, replace(around, machines=told()), parity_of)
+    old = assess_health(cluster.views, replace(around, machines=told(release="0.6.0")), parity_of)
     assert (old.severity, old.sentence) == (0, f"All data is fully redundant. {SPARE}")
-    assert "0.1.0 on node 3; 9.9.9 on nodes 1, 2, 4, 5" in old.facts[0].what
+    assert "0.6.0 on node 3; 9.9.9 on nodes 1, 2, 4, 5" in old.facts[0].what
 
 
 def test_repairing() -> None:

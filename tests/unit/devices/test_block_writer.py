@@ -22,6 +22,7 @@ from blockstore.devices.fencing import (
     take_over,
 )
 from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed, TakenOver
+from blockstore.ids import VolumeId
 from blockstore.models import block
 from blockstore.models.block import WriterRecord
 from blockstore.models.block_cache import ZEROED
@@ -34,6 +35,7 @@ class Session:
     """A fake owner session that stores the writer key. Time advances only in `sleep`."""
 
     name = "vm"
+    volume = VolumeId(1)
     is_over = False
 
     def __init__(self, mark: WriterRecord | None = None) -> None:
@@ -43,12 +45,7 @@ class Session:
         self.size, self.n_resized = 4096, 3
         self.later: list[tuple[float, Callable[[], None]]] = []
         caller = SimpleNamespace(now=lambda: self.time, sleep=self.sleep)
-        self.cluster = SimpleNamespace(
-            caller=caller, rng=random.Random(1), supports_level=self.supports_level
-        )
-
-    async def supports_level(self, *_: object) -> bool:
-        return False
+        self.cluster = SimpleNamespace(caller=caller, rng=random.Random(1))
 
     async def sleep(self, seconds: float) -> None:
         self.time += seconds
@@ -70,7 +67,7 @@ class Session:
         return self.n_resized, block.encode_header(self.size)
 
     async def request(self, op: WriteMany, timeout: float, payload: Sequence[Any] = ()) -> WriteResponse:
-        (change,) = op.changes
+        (change,) = (change for change in op.changes if change.key != block.MERGE_PERMIT_KEY)
         if change.key == block.HEADER_KEY:
             if (change.expected, op.conditions) != (self.n_resized, ((block.WRITER_KEY, self.sequence),)):
                 raise PreconditionFailed("h")

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from blockstore.codec.feature_level import LEVELS
+from blockstore.codec.feature_level import LEVEL, LEVEL_MIN, LEVELS
 from blockstore.codec.files import control_record
 from blockstore.codec.files.control_record import (
     SNAPSHOT_HEADER_BYTES,
@@ -141,7 +141,9 @@ def test_a_disk_record_from_before_copies_were_noticed_is_read() -> None:
 
 def test_the_page_lists_every_level() -> None:
     rows = re.findall(r"^\| (\d+) \| ([^|]*) \|$", PAGE.read_text().partition("## Levels")[2], re.MULTILINE)
-    assert {int(level): description for level, description in rows[: len(LEVELS)]} == LEVELS
+    listed = {int(level): description for level, description in rows[: LEVEL + 1]}
+    assert list(listed) == list(range(LEVEL + 1))
+    assert {level: description for level, description in listed.items() if level > LEVEL_MIN} == LEVELS
 
 
 def test_a_volume_record_from_before_there_were_targets_is_read() -> None:

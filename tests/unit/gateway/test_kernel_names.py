@@ -3,8 +3,6 @@ from __future__ import annotations
 import subprocess
 import threading
 
-import pytest
-
 from blockstore.gateway.fuse.cache import kernel_names
 from blockstore.gateway.fuse.cache.kernel_names import KernelNames
 from blockstore.gateway.fuse.name_expiry import has_continued
@@ -39,11 +37,9 @@ def test_thread_in_another_pid_namespace_is_given_the_full_delay() -> None:
     assert names.take_expirable(1.25, only_changed=False)
 
 
-@pytest.mark.parametrize("changed", [None, [(A, 20)]])
-def test_old_kernel_is_not_notified_of_names_that_may_be_right(changed) -> None:
+def test_old_kernel_is_not_notified_of_names_that_may_be_right() -> None:
     names = with_name()
-    names.are_reports_exact = changed is None
-    names.on_report(changed, 20, 0.5)
+    names.on_report(None, 20, 0.5)
     assert not names.take_expirable(0.5, only_changed=True)
     assert names.find_confirmed(0.5) == 10
     assert not names.take_expirable(2, only_changed=True)

@@ -31,9 +31,9 @@ from tests.unit.volume.test_roles import VOLUME, Volume, mirror
 __all__ = ["mirror"]
 
 
-def send(volume: Volume, op, level: int = 6):
+def send(volume: Volume, op):
     call = VolumeCall(VOLUME, 1, RequestId(SessionId(2), volume.state.sequence), 0, op)
-    return volume.apply(to_record(call, memoryview(b""), 9.0, level)[0])
+    return volume.apply(to_record(call, memoryview(b""), 9.0)[0])
 
 
 def deletion(snapshot: SnapshotRecord, **options) -> ReviseSnapshots:
@@ -110,7 +110,7 @@ def test_roles_need_no_slot_but_released_records_replay_as_before(mirror: Volume
     mirror.step("force", until)
     publish = ChangeRole("publish", until, name="mirror-forced-1")
     with pytest.raises(InvalidRequest):
-        send(mirror, publish, level=5)
+        mirror.step("publish", until, name="mirror-forced-1")  # As releases before 0.4.0 recorded it.
     send(mirror, publish)
     mirror.step("promote", until, generation=2)
     send(mirror, ChangeRole("demote", generation=2, name="mirror-last-2"))

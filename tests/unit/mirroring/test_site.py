@@ -11,7 +11,7 @@ from blockstore import Expiry
 from blockstore.client.bucket_settings import set_bucket_setting
 from blockstore.codec.messages import SETTING_NAMES
 from blockstore.daemon.schedulers.mirrors import MirrorScheduler
-from blockstore.errors import AlreadyExists, InvalidRequest, PreconditionFailed, Unavailable
+from blockstore.errors import AlreadyExists, PreconditionFailed, Unavailable
 from blockstore.expiry import control_requests
 from blockstore.mirroring import control_requests as mirror_control
 from blockstore.mirroring.sites import operations as site_operations
@@ -100,18 +100,6 @@ async def test_a_block_and_public_access_replace_each_other_in_one_cycle(stores)
         for name, value in (dict.fromkeys(old) | new).items():
             await set_s3(berlin, name, value)
         assert (await sync(munich), set(await read(munich))) == ((), set(new))
-
-
-async def test_an_older_mirror_gets_the_block_after_its_upgrade(stores, monkeypatch):
-    berlin, munich = stores
-    await set_s3(berlin, "public-access-block", BLOCK)
-    await set_s3(berlin, "tags", "{}")
-    with monkeypatch.context() as patch:
-        patch.setattr(settings_driver, "LEVEL_WITH_ACCESS_BLOCKS", 1_000)
-        assert (await sync(munich), set(await read(munich))) == ((), {"tags"})
-        with pytest.raises(InvalidRequest):
-            await sync(munich, reset_settings=True)
-    assert (await sync(munich), await read(munich)) == ((), await read(berlin))
 
 
 async def test_own_settings_are_kept_and_removed_rules_are_suspended(stores):

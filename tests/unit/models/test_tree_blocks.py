@@ -99,8 +99,7 @@ def apply_write(
     """Apply one write based on a possibly stale view of the file."""
     location, heads = seen
     plans = [
-        plan_span(location.inode, span, parts, heads[span], may_have_blocks=True)
-        for span, parts in group_by_span([run]).items()
+        plan_span(location.inode, span, parts, heads[span]) for span, parts in group_by_span([run]).items()
     ]
     assert count_fitting_plans(plans) == len(plans)
     previous = {piece: owner.read(piece) for plan in plans for piece in plan.ranges_to_read}

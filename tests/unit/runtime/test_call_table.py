@@ -47,7 +47,7 @@ def test_held_call_expires_on_a_busy_connection(call_id, later):
         {"answered": 9, "arriving": 5},
         {"silent_from": 0, "sends": True},
     ],
-    ids=["upload", "work", "earlier responses", "own response", "upload to an older server"],
+    ids=["upload", "work", "earlier responses", "own response", "upload before the first pulse"],
 )
 def test_progress_extends_all_but_a_fixed_deadline(traffic):
     assert expires_at(patient(), **traffic) == NEVER
@@ -58,7 +58,7 @@ def test_request_that_never_arrives_expires_despite_pulses():
     assert expires_at(patient(), pulse=Pulse(0.25, 4, False, [4])) == 10
 
 
-def test_overtaken_call_expires_at_an_older_server():
+def test_overtaken_call_expires_without_pulses():
     assert expires_at(patient(), answered=9, arriving=10) == 10
 
 

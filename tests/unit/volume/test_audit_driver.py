@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 import trio
 
-from blockstore.codec.files.journal_record import SnapshotDeleteRecord
 from blockstore.codec.messages import SnapshotDelete
 from blockstore.errors import NotFound, NotOwner, SnapshotHeld
 from blockstore.ids import MiB
@@ -151,16 +150,3 @@ async def test_retention_is_audited(tmp_path: Path, monkeypatch) -> None:
             lambda: first not in service.state.snapshots and not service.state.audit_outbox
         )
         assert await trail(harness, "snapshot-expired") == [("snapshot-expired", first)]
-
-
-async def test_the_journal_has_no_stamp_below_level_5(tmp_path: Path, monkeypatch) -> None:
-    async with running(tmp_path / "store") as harness:
-        bucket = await harness.store.create_bucket("b")
-        await bucket.snapshot("s")
-        written = []
-        harness.node.host.find_service(VOLUME).core.on_applied = lambda _, record, result: written.append(
-            record
-        )
-        monkeypatch.setattr(harness.node.control.views, "common_level", lambda: 4)
-        await bucket.delete_snapshot("s")
-        assert SnapshotDeleteRecord in map(type, written)

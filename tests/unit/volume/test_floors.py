@@ -6,7 +6,6 @@ from types import SimpleNamespace
 
 import trio
 
-from blockstore.codec.feature_level import LEVEL
 from blockstore.codec.files.control_record import (
     JournalChunk,
     JournalFloorRecord,
@@ -30,10 +29,9 @@ class Control:
 
     revision = 0
 
-    def __init__(self, level: int = LEVEL, length: int = OPEN) -> None:
+    def __init__(self, length: int = OPEN) -> None:
         self.floors, self.commit_times = {}, []
         self.views = SimpleNamespace(
-            common_level=lambda: level,
             volume=lambda volume: SimpleNamespace(journal=[JournalChunk(chunk_of(volume), (1,), length)]),
             floor=self.floors.get,
             modified=lambda _: 2**40,
@@ -68,7 +66,7 @@ async def test_500_busy_volumes_share_a_few_commits(autojump_clock) -> None:
     assert [control.floors[volume].length for volume in range(500)] == [CHUNK_BYTES_MAX + 120] * 500
 
 
-def test_floor_is_planned_only_if_it_rises_in_an_open_chunk_at_its_level() -> None:
+def test_floor_is_planned_only_if_it_rises_in_an_open_chunk() -> None:
     def is_planned(control: Control, length: int) -> bool:
         control.floors[1] = JournalFloorRecord(chunk_of(1), 50)
         floors = [JournalFloorRecord(chunk_of(1), length)]
@@ -76,5 +74,4 @@ def test_floor_is_planned_only_if_it_rises_in_an_open_chunk_at_its_level() -> No
 
     assert is_planned(Control(), 51)
     assert not is_planned(Control(), 49)
-    assert not is_planned(Control(level=6), 51)
     assert not is_planned(Control(length=60), 51)

@@ -15,9 +15,9 @@ CHUNK = ChunkId(VolumeId(7), 1, 1)
 DISKS = (DiskId(1), DiskId(2), DiskId(3))
 
 
-def start(disks=DISKS, *, floor=0, recorded=0, given_up=(), has_old_nodes=False) -> JournalTails:
+def start(disks=DISKS, *, floor=0, recorded=0, given_up=()) -> JournalTails:
     unsealed = {CHUNK: UnsealedChunk(disks, floor, recorded_floor=recorded)}
-    return JournalTails(unsealed, NodeId, given_up.__contains__, has_old_nodes=has_old_nodes)
+    return JournalTails(unsealed, NodeId, given_up.__contains__)
 
 
 def respond(tails: JournalTails, disk: int, length: int | None, *, sealed=False, **fields) -> None:
@@ -70,18 +70,6 @@ def test_sealed_length_precedes_known_ones() -> None:
     respond(tails, 1, 40, is_known=True)
     respond(tails, 2, 50, sealed=True)
     assert tails.ends() == {CHUNK: 50}
-
-
-def test_older_nodes_need_only_one_response_that_is_not_doubtful() -> None:
-    tails = start(has_old_nodes=True)
-    respond(tails, 1, 50)
-    assert tails.ends() == {CHUNK: 50}
-    verify(tails, 1)
-    assert tails.next_step(lambda _: [DiskId(9)]) is None, "they would leave partial copies"
-    assert tails.is_thin
-    doubtful = start(has_old_nodes=True)
-    respond(doubtful, 1, 50, doubtful=True)
-    assert not doubtful.is_settled
 
 
 def test_length_below_the_checkpoint_is_never_chosen() -> None:

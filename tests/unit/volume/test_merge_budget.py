@@ -50,9 +50,10 @@ def test_merges_go_on_beside_an_old_snapshot():
     ("stats", "advice"),
     [
         ({}, SpanAdvice.USUAL),
-        ({"merges_early": 1}, SpanAdvice.MERGE),
-        ({"merges_early": 0, "span_advice": "split"}, SpanAdvice.SPLIT),
+        ({"span_advice": "unknown"}, SpanAdvice.USUAL),
+        ({"span_advice": "merge"}, SpanAdvice.MERGE),
+        ({"span_advice": "split"}, SpanAdvice.SPLIT),
     ],
 )
-def test_advice_of_every_release_is_understood(stats, advice):
+def test_advice_is_read_from_the_statistics(stats, advice):
     assert SpanAdvice.from_stats(stats) is advice

@@ -286,7 +286,7 @@ def test_chunks_sealed_during_a_listing_need_another_unless_their_fragments_were
         [
             FragmentState(DiskId(3), chunk(1), 1, False, shard_index=2, is_known=True),
             FragmentState(DiskId(3), chunk(2), 1, False, shard_index=2, is_known=False),
-            FragmentState(DiskId(3), chunk(3), 1, False, doubtful=True, shard_index=2),  # an older release
+            FragmentState(DiskId(3), chunk(3), 1, False, doubtful=True, shard_index=2),
         ]
     )
     assert run_unsliced(inventory.finish()).awaiting_seal == {chunk(2): 1, chunk(3): 1, chunk(4): 0}

@@ -31,7 +31,7 @@ from blockstore.codec.messages import (
     clip,
 )
 from blockstore.config import BATCH_KEYS_MAX, INLINE_BYTES_MAX, RESTORE_KEYS_MAX
-from blockstore.errors import Busy, Corrupt, InvalidRequest, NotFound
+from blockstore.errors import Corrupt, InvalidRequest, NotFound
 from blockstore.ids import ChunkId, RequestId, SessionId, VolumeId
 from blockstore.volume.journal.state import VolumeState
 from blockstore.volume.serving.requests import (
@@ -203,16 +203,13 @@ def test_invalid_range_is_rejected(start: int, end: int) -> None:
         clip(start, end, 10)
 
 
-@pytest.mark.parametrize(("level", "record_type"), [(4, RestoreRecord), (5, ExactRestoreRecord)])
-def test_the_exact_restore_record_needs_level_5(level, record_type):
+def test_a_restore_becomes_an_exact_record():
     call = VolumeCall(VolumeId(1), 1, RequestId(SessionId(1), 1), 0, Restore((b"k",), 3))
-    assert type(to_record(call, memoryview(b""), 0.0, level)[0]) is record_type
+    assert type(to_record(call, memoryview(b""), 0.0)[0]) is ExactRestoreRecord
 
 
-@pytest.mark.parametrize(
-    ("level", "to", "error"), [(4, 9, Busy), (5, -1, InvalidRequest), (5, 1 << 42, InvalidRequest)]
-)
-def test_a_skip_needs_level_5_and_a_sequence_that_inode_numbers_can_hold(level, to, error):
+@pytest.mark.parametrize("to", [-1, 1 << 42])
+def test_a_skip_needs_a_sequence_that_inode_numbers_can_hold(to):
     call = VolumeCall(VolumeId(1), 1, RequestId(SessionId(1), 1), 0, SkipSequences(to))
-    with pytest.raises(error):
-        to_record(call, memoryview(b""), 0.0, level)
+    with pytest.raises(InvalidRequest):
+        to_record(call, memoryview(b""), 0.0)

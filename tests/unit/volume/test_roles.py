@@ -44,7 +44,6 @@ from blockstore.codec.segments import STAGED
 from blockstore.codec.wire.role_messages import FORCE_GAP, MIRRORED_SEQUENCE_MAX
 from blockstore.errors import (
     AlreadyExists,
-    Busy,
     InvalidRequest,
     PermissionDenied,
     PreconditionFailed,
@@ -352,9 +351,7 @@ def test_malformed_requests_are_refused(op: Any) -> None:
 
 
 @pytest.mark.parametrize("op", [ChangeRole("demote", name="last"), VALID_WRITE])
-def test_roles_need_level_5_and_an_administrator(op: Any) -> None:
-    with pytest.raises(Busy):
-        to_record(call_of(op), memoryview(b""), 1.0, 4)
+def test_roles_need_an_administrator(op: Any) -> None:
     VolumeAuthorizer().check(Peer("client", "alice", "admin"), call_of(op), {}, 0.0)
     with pytest.raises(PermissionDenied):
         VolumeAuthorizer().check(Peer("client", "alice", "write"), call_of(op), {}, 0.0)

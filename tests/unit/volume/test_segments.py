@@ -25,12 +25,12 @@ from blockstore.codec.messages import (
     WriteResponse,
 )
 from blockstore.codec.segments import SEGMENTS, STAGED
-from blockstore.errors import Busy, InvalidRequest
+from blockstore.errors import InvalidRequest
 from blockstore.ids import RequestId, SessionId
 from blockstore.volume.journal import segments
 from blockstore.volume.journal.segments import SegmentSweep
 from blockstore.volume.journal.state import VolumeState
-from blockstore.volume.serving.requests import depends_on_level, to_record
+from blockstore.volume.serving.requests import to_record
 from tests.support.lsm_runs import RunStore
 from tests.unit.volume.test_join import live_bytes
 from tests.unit.volume.test_key_mutations import CHUNK, VOLUME, Keys
@@ -118,18 +118,8 @@ def test_references_are_never_mixed_with_locations() -> None:
     assert isinstance(join(keys, b"j", b"empty", b"s"), WriteResponse)
 
 
-def submit(op, level: int) -> None:
-    to_record(VolumeCall(VOLUME, 1, RequestId(SessionId(1), 1), 0, op), memoryview(b""), 0.0, level)
-
-
-@pytest.mark.parametrize(
-    "op", [Put(STAGED + b"1", b"", 0, 0), JoinKeys(b"k", b"", 1, 0, ((b"a", 1),), segmented=True)]
-)
-def test_segments_need_level_5(op) -> None:
-    assert depends_on_level(op)
-    submit(op, 5)
-    with pytest.raises(Busy):
-        submit(op, 4)
+def submit(op) -> None:
+    to_record(VolumeCall(VOLUME, 1, RequestId(SessionId(1), 1), 0, op), memoryview(b""), 0.0)
 
 
 @pytest.mark.parametrize(
@@ -143,4 +133,4 @@ def test_segments_need_level_5(op) -> None:
 )
 def test_clients_cannot_change_segments(op) -> None:
     with pytest.raises(InvalidRequest):
-        submit(op, 5)
+        submit(op)

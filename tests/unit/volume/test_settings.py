@@ -24,15 +24,15 @@ JOURNAL = ChunkId(VOLUME, 1, 1)
     ("name", "allowed", "refused"), [("quota", "admin", "write"), ("expiry", "write", "edit")]
 )
 def test_settings_need_their_role(name: str, allowed, refused) -> None:
-    check_setting_change(ChangeSetting(name, None), Peer("client", "alice", allowed), "bucket", 5)
+    check_setting_change(ChangeSetting(name, None), Peer("client", "alice", allowed), "bucket")
     with pytest.raises(PermissionDenied):
-        check_setting_change(ChangeSetting(name, None), Peer("client", "alice", refused), "bucket", 5)
+        check_setting_change(ChangeSetting(name, None), Peer("client", "alice", refused), "bucket")
 
 
 @pytest.mark.parametrize(("name", "kind"), [("quota", "block"), ("expiry", "tree")])
 def test_settings_are_refused_where_they_have_no_effect(name: str, kind: str) -> None:
     with pytest.raises(InvalidRequest):
-        check_setting_change(ChangeSetting(name, None), Peer("client", "alice", "admin"), kind, 5)
+        check_setting_change(ChangeSetting(name, None), Peer("client", "alice", "admin"), kind)
 
 
 def test_successful_changes_are_audited_and_checkpointed() -> None:
