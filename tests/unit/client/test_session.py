@@ -23,6 +23,7 @@ class Session(VolumeSession):
 
     def __init__(self, nodes: FakeCluster) -> None:
         cluster = ClusterSession(nodes, [Address("node", 1)], random.Random(1))
+        cluster.forwarding.is_enabled = False  # The fake nodes accept only direct appends.
         cluster.nodes.update(nodes.view())
         super().__init__(cluster, "a bucket")
         self._granter = nodes.granter(1, 2, 64 * MiB)

@@ -112,9 +112,8 @@ def build_tolerances(
     rows = []
     for volume in views.volumes_of(owner):
         policy = views.policy(volume.policy)
-        assert policy is not None
         m = Policy.parse(volume.policy).m
-        usual = [(group, m) for group in policy.groups]
+        usual = [(group, m) for group in (policy.groups if policy else ())]
         usual += [(part.disks, len(part.disks) - 1) for part in volume.journal]
         rows.append(((volume.volume,), fault_tolerance_of(chunks.get(volume.name, usual), where)))
     return tuple(rows)

@@ -74,7 +74,7 @@ def test_find_with_epoch_stops_appends(node: FragmentServerHarness) -> None:
 def test_node_without_disks_returns_empty_results() -> None:
     server = FragmentServer({}, RealClock())
     for message, response in (
-        (Fence(VOLUME, 4, (A,)), Fenced(())), (FindFragments((A,)), FragmentList((), True)),
+        (Fence(VOLUME, 4, (A,)), Fenced((), ())), (FindFragments((A,)), FragmentList((), True)),
         (FindFragments((A,), 4), FragmentList((), True)),
     ):  # fmt: skip
         call = FakeFragmentCall(message)

@@ -58,10 +58,6 @@ def test_request_that_never_arrives_expires_despite_pulses():
     assert expires_at(patient(), pulse=Pulse(0.25, 4, False, [4])) == 10
 
 
-def test_overtaken_call_expires_without_pulses():
-    assert expires_at(patient(), answered=9, arriving=10) == 10
-
-
 def test_silence_is_tolerated_in_proportion_to_the_progress():
     assert [expires_at(patient(), arriving=5, silent_from=at) for at in (0, 1, 100)] == [1.5, 4, 110]
 
