@@ -37,7 +37,7 @@ def check_encryption(states: Mapping[str, str]) -> Iterator[DiagnosticFinding]:
 
 
 def list_encryption(nodes: Sequence[NodeVitals]) -> dict[str, str]:
-    """Return the state of each disk of the nodes. Nodes of earlier releases report none."""
+    """Return the state of each disk of the nodes."""
     states: dict[str, str] = {}
     for report in (node.told for node in nodes):
         disks = {disk: "unknown" for disk, _ in report.data_bytes} | dict(report.encryption)

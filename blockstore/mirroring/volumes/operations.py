@@ -277,7 +277,7 @@ async def demote(session: VolumeSession, timeout: TimeLimit) -> None:
 
 async def cancel_demotion(session: VolumeSession, timeout: TimeLimit) -> None:
     """Make a demoted volume the primary again, unless its mirror has taken over."""
-    # A forced promotion leaves no trace here, and neither does a planned one by release 0.3.0.
+    # A forced promotion leaves no trace here.
     is_peer_promoted = bool(await find_live_sources(session.cluster, [session.name]))
     await pair_driver.cancel_demotion(session, timeout, is_peer_promoted=is_peer_promoted)
 

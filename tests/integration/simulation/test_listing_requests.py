@@ -3,19 +3,13 @@
 from __future__ import annotations
 
 import pytest
-from msgspec.structs import replace
 
-from blockstore.volume.serving import reads
-from blockstore.volume.serving.listing import list_keys
 from tests.integration.simulation.test_mount_requests import count_requests
 from tests.integration.simulation.test_shared_files import second_mount
 from tests.support.simulation.mounts import with_mount
 
 
-@pytest.mark.parametrize("is_older_owner", [False, True])
-def test_listing_reveals_deferred_files_cheaply(
-    monkeypatch: pytest.MonkeyPatch, is_older_owner: bool
-) -> None:
+def test_listing_reveals_deferred_files_cheaply(monkeypatch: pytest.MonkeyPatch) -> None:
     async def work(kernel, tree, machine, cluster) -> None:
         async with second_mount(cluster, machine) as other:
             for name in ("first", "second"):
@@ -27,10 +21,6 @@ def test_listing_reveals_deferred_files_cheaply(
             await other.list(directory)
             requests = count_requests(other, monkeypatch)
             assert await other.list(directory) == {"f"}
-            assert (requests["ListKeys"], requests["LookupMany"]) == (1, is_older_owner)
+            assert (requests["ListKeys"], requests["LookupMany"]) == (1, 0)
 
-    if is_older_owner:
-        monkeypatch.setattr(
-            reads, "list_keys", lambda op, *args: list_keys(replace(op, companion=b""), *args)
-        )
     with_mount(work)

@@ -127,7 +127,6 @@ class TreeAccess:
         self.shared_directories = SharedDirectories()
         self.quota = QuotaEstimate(self.now)
         self._confirmed_at = float("-inf")  # when the last successful commit was sent
-        self._gets_companions = True  # whether the owner is expected to answer `ListKeys.companion`
         self._caller = tree.session.cluster.caller
 
     def now(self) -> float:
@@ -236,20 +235,15 @@ class TreeAccess:
     async def _fetch_revealed_page(self, directory: int, request: ListKeys) -> KeyPage:
         """Fetch a page that includes the files whose creation another mount has deferred.
 
-        The directory's inode names the holder of its lease. It comes with the page unless the owner is older.
+        The directory's inode names the holder of its lease, and comes with the page.
         """
-        request, folder = replace(request, companion=inode_key(directory)), None
-        if self._gets_companions:
-            page = await self.session.fetch_page(request, TIMEOUT_SECONDS)
-            if page.companion is not None:
-                folder = decode_inode(page.companion.meta, "a directory")
-                if not await self._recall_foreign_lease(folder):
-                    return page
-        if folder is None and (fetched := (await self.fetch([request.companion]))[0]) is not None:
-            await self._recall_foreign_lease(fetched.inode)
+        request = replace(request, companion=inode_key(directory))
         page = await self.session.fetch_page(request, TIMEOUT_SECONDS)
-        self._gets_companions = page.companion is not None
-        return page
+        if page.companion is None or not await self._recall_foreign_lease(
+            decode_inode(page.companion.meta, "a directory")
+        ):
+            return page
+        return await self.session.fetch_page(request, TIMEOUT_SECONDS)
 
     async def _recall_foreign_lease(self, folder: Inode) -> bool:
         """Recall another mount's lease. Return False if there is none or this mount cannot write."""
