@@ -134,9 +134,15 @@ class SimControlCluster:
             owned = tuple(volume.volume for volume in views.volumes_of(machine.node))
             if machine.facts.tolerances is not None or not owned:
                 return replace(machine.facts, owned=owned)
-            where = classify_disks(views, {node.node for node in views.nodes()}, machine.facts.suspect)
-            tolerances = build_tolerances(views, machine.node, where, {})
-            return replace(machine.facts, owned=owned, tolerances=tolerances, members=members_digest(views))
+            live = machine.running.live_nodes()
+            where = classify_disks(views, live, machine.facts.suspect)
+            return replace(
+                machine.facts,
+                owned=owned,
+                tolerances=build_tolerances(views, machine.node, where, {}),
+                silent=tuple(node.node for node in views.nodes() if node.node not in live),
+                members=members_digest(views),
+            )
 
         def handle(call: IncomingCall) -> None:
             if isinstance(call.message, Ping):
