@@ -163,7 +163,6 @@ class VolumeSession(CombiningSession):
         self.streams = StreamSessions(self._new_sibling, cluster.caller.now)
         """Sessions for large values whose senders may stop halfway."""
         self.segments = SegmentReader(self)
-        """The extents of each part by upload, while the cluster has no segments (`objects/`)."""
         self.span_advice = CachedAdvice()
         """When the owner was last asked whether to merge the spans of files early, and its answer."""
 
