@@ -15,6 +15,7 @@ import pytest
 from blockstore import errors
 from blockstore.backup.object_history.loader import HistoryRefused, UnfinishedLoad
 from blockstore.backup.pack_reader import NotBackedUp
+from blockstore.client.cluster import OutdatedCluster
 from blockstore.codec.messages import Failed
 from blockstore.errors import BlockStoreError, from_wire, to_wire
 from blockstore.ids import RequestId
@@ -46,6 +47,7 @@ def test_error_survives_pickle_copy_and_wire(kind: type[BlockStoreError]) -> Non
         errors.ObjectLocked: errors.PermissionDenied,
         NotBackedUp: errors.Corrupt,
         HistoryRefused: errors.InvalidRequest,
+        OutdatedCluster: errors.InvalidRequest,
         UnfinishedLoad: errors.PreconditionFailed,
         ChunkGivenUp: errors.Corrupt,
         ExpectedRefusal: errors.InvalidRequest,
