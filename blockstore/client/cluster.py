@@ -25,7 +25,7 @@ from blockstore.chunk.forwarding import ForwardingPolicy
 from blockstore.chunk.node_table import address_in
 from blockstore.client.exact_policies import with_exact_policies
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.feature_level import LEVEL, LEVEL_MIN, RELEASE_MIN, UPGRADE_PROCEDURE
+from blockstore.codec.feature_level import LEVEL, LEVEL_MIN, UPGRADE_PROCEDURE, describe_outdated
 from blockstore.codec.messages import FetchView, View, VolumeView
 from blockstore.codec.wire.general_messages import Request, check_fields, check_response
 from blockstore.config import read_switch
@@ -113,14 +113,6 @@ class AttemptLog:
     def _times(self) -> str:
         """The number of attempts as text, such as "once" or "3 times"."""
         return "once" if self.count == 1 else f"{self.count} times"
-
-
-def describe_outdated(view: View) -> OutdatedCluster:
-    """Return the error for a view that is below `LEVEL_MIN`."""
-    return OutdatedCluster(
-        f"Cluster {view.cluster!r} has a node with a release before {RELEASE_MIN}, which this release does "
-        f"not support. The cluster is at feature level {view.level}, and the minimum is {LEVEL_MIN}."
-    )
 
 
 def _rank_error(error: BlockStoreError | None) -> int:
@@ -261,7 +253,7 @@ class ClusterSession:
         """
         if view.level < LEVEL_MIN:
             if self._view is None:
-                raise describe_outdated(view)
+                raise OutdatedCluster(describe_outdated(view.cluster, view.level))
             return
         if view.revision < self.revision or not self._is_same_cluster(view):
             return
@@ -351,8 +343,9 @@ class ClusterSession:
                     attempts.add(address, self._wrong_cluster_error(view))
                     continue
                 if view.level < LEVEL_MIN:  # Another node may know that this one is merely late.
-                    attempts.add(address, describe_outdated(view))
-                    refused = describe_outdated(view) if self._view is None else refused
+                    outdated = OutdatedCluster(describe_outdated(view.cluster, view.level))
+                    attempts.add(address, outdated)
+                    refused = outdated if self._view is None else refused
                     continue
                 if view.revision < self.revision:
                     stale = view  # This node lags. Use its view only if no other node responds.

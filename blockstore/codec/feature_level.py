@@ -33,3 +33,11 @@ UPGRADE_PROCEDURE: Final = (
 LEVEL_WITH_BACKUP_OUTCOMES: Final = 9
 LEVEL_WITH_OBJECT_TIMES: Final = 9
 LEVEL_WITH_SNAPSHOT_IMPORTS: Final = 9
+
+
+def describe_outdated(cluster: str, level: int) -> str:
+    """Return the reason for refusing a cluster whose level is below `LEVEL_MIN`."""
+    return (
+        f"Cluster {cluster!r} has a node with a release before {RELEASE_MIN}, which this release does not "
+        f"support. The cluster is at feature level {level}, and the minimum is {LEVEL_MIN}."
+    )

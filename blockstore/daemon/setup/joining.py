@@ -12,9 +12,8 @@ from contextlib import suppress
 
 import trio
 
-from blockstore.client.cluster import describe_outdated
 from blockstore.codec import credential
-from blockstore.codec.feature_level import LEVEL_MIN
+from blockstore.codec.feature_level import LEVEL_MIN, UPGRADE_PROCEDURE, describe_outdated
 from blockstore.codec.frame import FrameWire
 from blockstore.codec.messages import (
     FetchView,
@@ -172,7 +171,7 @@ async def _fetch_view_at(connection: RpcChannel, clock: RealClock) -> View:
     request = FetchView()
     view = check_response(request, (await connection.call(request, (), clock.now() + CALL_SECONDS)).message)
     if view.level < LEVEL_MIN:
-        raise describe_outdated(view)
+        raise InvalidRequest(f"{describe_outdated(view.cluster, view.level)} {UPGRADE_PROCEDURE}")
     return view
 
 

@@ -45,11 +45,16 @@ async def fetch_version(session: VolumeSession, timeout: TimeLimit) -> int:
     return version
 
 
+async def is_upgraded(session: VolumeSession, timeout: TimeLimit) -> bool:
+    """Return True if the tree's files may have blocks."""
+    return await fetch_version(session, timeout) == VERSION_WITH_BLOCKS
+
+
 async def upgrade(session: VolumeSession, timeout: TimeLimit) -> bool:
     """Allow the tree's files to have blocks. Return False if the tree was already upgraded."""
     root = inode_key(ROOT)
     for _ in range(LOOKUP_ATTEMPTS_MAX):
-        if await fetch_version(session, timeout) == VERSION_WITH_BLOCKS:
+        if await is_upgraded(session, timeout):
             return False
         [looked] = await session.look_up_many([root], [(0, 0)], 0, timeout, 1, want_meta=True)
         assert looked is not None, "it comes with the version"

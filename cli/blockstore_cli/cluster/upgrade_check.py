@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import click
 
+import blockstore
 from blockstore.admin.upgrade_plan import UpgradePlan, plan_upgrade
 from blockstore.client.cluster import OutdatedCluster
 from blockstore.formatting import format_nodes
-from blockstore.version import RELEASE
 from blockstore_cli.output import print_result
 from blockstore_cli.settings import StoreCommand, example, settings
 
@@ -27,7 +27,7 @@ def upgrade_check() -> None:
             hosts = {int(node.node): node.host_id for node in store.nodes()}
     except OutdatedCluster as error:
         releases, n_nodes = dict[int, str](), 0
-        plan = UpgradePlan(RELEASE, (), 0, (f"{error} {error.next_step}",))
+        plan = UpgradePlan(blockstore.__version__, (), 0, (f"{error} {error.next_step}",))
     else:
         releases, n_nodes = {int(node.node): node.release for node in vitals}, len(status.nodes)
         levels = {int(node.node): node.level for node in vitals}

@@ -13,8 +13,7 @@ import blockstore
 from blockstore.api.internal import run_on_tree, snapshot_record_of
 from blockstore.errors import Archived, InvalidRequest, NotFound, archived
 from blockstore.formatting import format_size
-from blockstore.models.tree import VERSION_WITH_BLOCKS
-from blockstore.trees.content.versions import fetch_version
+from blockstore.trees.content.versions import is_upgraded
 from blockstore_cli.timestamps import parse_snapshot_or_time, parse_times
 
 Volume = blockstore.Bucket | blockstore.BlockDevice | blockstore.FileTree
@@ -237,8 +236,7 @@ TREE = VolumeKindSpec(
     ),
     extra_stats=lambda tree: {
         "entries": tree.stat("/").st_size,
-        "may_upgrade": run_on_tree(tree, lambda context: fetch_version(context.session, None))
-        < VERSION_WITH_BLOCKS,
+        "may_upgrade": not run_on_tree(tree, lambda context: is_upgraded(context.session, None)),
     },
 )
 KINDS = (BUCKET, BLOCK, TREE)

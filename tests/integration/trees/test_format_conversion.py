@@ -17,6 +17,7 @@ from tests.api.mirroring.test_switching import mirror
 from tests.support.backup.fixtures import SECRET
 from tests.support.command_line import command
 from tests.support.mounts.fixtures import mount, namespace
+from tests.support.patches import patch_outside_stores
 from tests.support.processes.release import released
 
 __all__ = ["command", "mount", "namespace"]
@@ -75,7 +76,7 @@ def test_promoted_mirror_is_converted(store, tmp_path):
 def test_rebuilt_tree_is_converted(store, command, tmp_path, monkeypatch):
     monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", SECRET)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    monkeypatch.setattr("os.nice", lambda _: 0)
+    patch_outside_stores(monkeypatch, os, "nice", lambda _: 0)
     for name, verb in (("store", "init"), ("store", "run"), ("new", "rebuild")):
         command("--store", tmp_path / name, "backup", verb, tmp_path / "repository")
     with blockstore.open(tmp_path / "new") as rebuilt:
