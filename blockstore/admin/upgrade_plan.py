@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 from blockstore.admin.machine_groups import MachineGroup, all_machines
 from blockstore.admin.stop_check import describe_stop_warning
-from blockstore.codec.feature_level import LEVEL
+from blockstore.codec.feature_level import LEVEL, RELEASE_MIN
 from blockstore.codec.messages import NodeStatus, Status
 from blockstore.control.health.checks.shared_machines import MACHINES_FOR_QUORUM
 from blockstore.formatting import format_nodes
@@ -160,7 +160,7 @@ def _describe_outage(machine: MachineGroup, releases: Mapping[int, str]) -> list
     if 1 < len(unreachable) == len(machine.nodes) and all(node.incarnation for node in unreachable):
         return [
             f"Machine {machine.name} ({format_nodes(machine.ids)}) does not respond. Start its nodes with "
-            "either the old or the new release, or remove them."
+            f"release {RELEASE_MIN} or later, or remove them."
         ]
     return [_describe_unreachable(node) for node in unreachable]
 
@@ -173,4 +173,4 @@ def _describe_unreachable(node: NodeStatus) -> str:
             f"{subject} has never been started. Start it, or remove it with `blockstore node remove "
             f"{node.node}`."
         )
-    return f"{subject} does not respond. Start it with either the old or the new release, or remove it."
+    return f"{subject} does not respond. Start it with release {RELEASE_MIN} or later, or remove it."

@@ -26,8 +26,8 @@ RELEASE_MIN: Final = "0.6.0"
 """The level and the name of the previous release, which is the oldest that may run beside this one."""
 
 UPGRADE_PROCEDURE: Final = (
-    "Stop all nodes, clients, mounts and gateways of the cluster, upgrade them, and start every node again. "
-    f"A rolling upgrade needs release {RELEASE_MIN} on all members, so remove those that are dead."
+    "Stop all nodes, mounts, gateways and programs that use the store, upgrade them, and start them again. "
+    f"A cluster's rolling upgrade needs release {RELEASE_MIN} on all members, so remove or replace dead ones."
 )
 
 LEVEL_WITH_BACKUP_OUTCOMES: Final = 9

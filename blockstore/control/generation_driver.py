@@ -24,7 +24,7 @@ import trio
 
 from blockstore import config
 from blockstore.backoff import Backoff
-from blockstore.codec.feature_level import LEVEL_MIN, RELEASE_MIN, UPGRADE_PROCEDURE
+from blockstore.codec.feature_level import LEVEL_MIN, RELEASE_MIN
 from blockstore.codec.messages import (
     NO_SNAPSHOT,
     ControlSnapshot,
@@ -245,7 +245,10 @@ f"them. Nodes {voters} elect the control plane leader. If a majority of them wer
             raise InvalidRequest(
                 f"Node {self._replica.me} did not start, because a release before {RELEASE_MIN} is running "
                 f"on {format_nodes(sorted(outdated))}. Its data is unchanged."
-            ).with_remedy(UPGRADE_PROCEDURE)
+            ).with_remedy(
+                "Stop every node, client, mount and gateway that runs such a release, and upgrade it. Then "
+                "start all nodes."
+            )
 
     def _check_disks(self, own: StartupState) -> None:
         """Raise InvalidRequest if the copy was taken before one of the node's disks was added."""

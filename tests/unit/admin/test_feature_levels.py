@@ -96,6 +96,12 @@ def test_an_older_leader_reports_features_that_it_does_not_know(newer_level, is_
     assert ("No feature is waiting" not in finding.to_fact().doing) == is_waiting
 
 
+@pytest.mark.parametrize(("level", "is_compatible"), [(LEVEL_MIN, True), (LEVEL_MIN - 1, False)])
+def test_status_calls_only_the_previous_release_compatible(level, is_compatible) -> None:
+    [finding] = check_releases({NodeId(1): RELEASE}, {NodeId(1): LEVEL, NodeId(2): level})
+    assert ("are compatible" in finding.impact) == is_compatible
+
+
 def test_levels_of_features_are_defined_in_one_module() -> None:
     definition = re.compile(r"^_?LEVEL_WITH_\w+ ?[:=]", re.MULTILINE)
     assert [path.name for path in LIBRARY if definition.search(path.read_text())] == ["feature_level.py"]

@@ -117,7 +117,9 @@ def check_releases(releases: Mapping[NodeId, str], levels: Mapping[NodeId, int])
     yield RELEASES_DIFFER.finding(
         severity="info",
         what=" ".join(differences),
-        impact="The nodes are compatible, and data is not affected.",
+        impact="The nodes are compatible, and data is not affected."
+        if min(levels.values(), default=LEVEL_MIN) >= LEVEL_MIN
+        else f"A node with a release before {RELEASE_MIN} counts as offline until it is upgraded.",
         recovery=f"These features become available once all nodes are upgraded: {' '.join(waiting)}"
         if waiting
         else "No feature is waiting for the upgrade.",
