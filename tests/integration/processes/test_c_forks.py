@@ -10,12 +10,23 @@ import blockstore
 from tests.support.waiting import LIMIT_SECONDS
 
 PRELUDE = """
-import ctypes, faulthandler, os, signal, sys, time, blockstore
+import ctypes, faulthandler, os, pathlib, signal, sys, time, blockstore
 from blockstore.errors import InvalidRequest
+
+def count_active_threads():
+    count = 0
+    for path in pathlib.Path("/proc/self/task").iterdir():
+        try:
+            count += (path / "stat").read_text().rpartition(")")[2].split()[0] != "S"
+        except OSError:
+            count += 1  # It has just ended.
+    return count
 
 def fork(last_step=bool):
     sys.setswitchinterval(1000)  # No other thread may be asking for the interpreter's lock.
     time.sleep(0.01)
+    while count_active_threads() > 1:
+        time.sleep(0.01)
     last_step()
     child = ctypes.PyDLL(None).fork()
     sys.setswitchinterval(0.005)

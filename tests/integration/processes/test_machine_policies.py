@@ -52,7 +52,7 @@ def test_released_clients_read_and_write(tmp_path: Path) -> None:
 
 def test_released_clients_keep_a_disk_class(tmp_path: Path) -> None:
     with (
-        LocalCluster.create(tmp_path / "lab", 1, security="plain") as cluster,
+        LocalCluster.create(tmp_path / "lab", 1, security="plain", disks_per_node=2) as cluster,
         blockstore.connect(cluster.location) as store,
     ):
         store.set_disk_class(1, "hdd")
