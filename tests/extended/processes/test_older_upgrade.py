@@ -10,6 +10,7 @@ import sys
 import pytest
 
 import blockstore
+from blockstore.api.internal import run_on_store
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.errors import InvalidRequest, Unavailable
 from tests.regression.released import contents
@@ -50,6 +51,10 @@ def connect(cluster):
     return blockstore.connect(cluster.location, credentials=cluster.credentials, timeout=LIMIT_SECONDS)
 
 
+async def get_cluster_id(resources):
+    return resources.cluster.cluster_id
+
+
 def start_upgraded(nodes):
     for node in nodes:
         node.wrapper = ()
@@ -81,7 +86,7 @@ def test_killed_cluster_opens_with_one_node_down_and_so_does_its_backup(commit, 
             contents.check(store, manifest)
             write_more(store, 0)
             # The sets of that release name no cluster, so they look like those of a second store.
-            choice = ("--cluster", store._cluster.cluster_id) if commit == "199d93c" else ()
+            choice = ("--cluster", run_on_store(store, get_cluster_id)) if commit == "199d93c" else ()
     if has_backups:
         run_backup(
             CURRENT_SOURCE, tmp_path, "--store", tmp_path / "new", "backup", "rebuild", repository, *choice

@@ -1,10 +1,12 @@
 """Simulated disks that fill up quickly, with the sizes that concern space scaled down by 64."""
 
+from contextlib import contextmanager
 from unittest.mock import patch
 
 import trio
 
 from blockstore.ids import KiB, MiB
+from blockstore.volume.maintenance import tasks
 from tests.support.simulation.bootstrap import DISK
 from tests.support.simulation.disk_changes import run_disk_scenario
 from tests.support.simulation.scenario import run
@@ -26,9 +28,19 @@ SCALED = {
 }
 
 
+@contextmanager
+def _scale_module_constants():
+    """Allocate single pages, and keep what packing writes before it yields far below the workspace."""
+    with (
+        patch.object(disk_content, "ALLOCATION_BYTES", disk_content.PAGE_BYTES),
+        patch.object(tasks, "RESERVE_CHUNK_BYTES", tasks.RESERVE_CHUNK_BYTES // 64),
+    ):
+        yield
+
+
 def run_scaled(policy, n_nodes, script, **settings):
     """Run a scenario with `SCALED`, on disks that allocate single pages."""
-    with patch.object(disk_content, "ALLOCATION_BYTES", disk_content.PAGE_BYTES):
+    with _scale_module_constants():
         run(policy, n_nodes, script, SCALED | settings)
 
 
@@ -42,7 +54,7 @@ def run_scaled_node(sizes, script):
         await case.wait_for_status(lambda status: status.nodes[0].disks[0][1] <= sizes[0])
         await script(case)
 
-    with patch.object(disk_content, "ALLOCATION_BYTES", disk_content.PAGE_BYTES):
+    with _scale_module_constants():
         run_disk_scenario(scenario, n_nodes=1, n_disks=len(sizes), policy="replicated(1)", overrides=SCALED)
 
 
