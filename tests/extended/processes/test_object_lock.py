@@ -17,6 +17,7 @@ from blockstore.daemon.local_cluster import LocalCluster
 from tests.support.object_lock import client
 from tests.support.object_lock.table import (
     ADMINISTRATIVE,
+    BEFORE_0_6,
     LOCKS,
     RELEASED,
     ROLES,
@@ -115,8 +116,7 @@ def test_locks_give_way_only_as_the_table_says(tmp_path, release):
     prefix = CURRENT_SOURCE if release == "current" else released(release)
     knows_versions = release != "1756af66"
     table = RELEASED + SINCE_0_4 if knows_versions else RELEASED
-    if release in ("current", "f5adc197"):
-        table = table + SINCE_0_6
+    table = table + (SINCE_0_6 if release in ("current", "f5adc197") else BEFORE_0_6)
     attempts = [*itertools.product(table, ROLES)]
     attempts += [
         (Attempt(text, "admin"), role)

@@ -89,14 +89,6 @@ RELEASED = [
         )
         for group in ("bucket", "snapshot")
     ),
-    *(
-        Attempt("; ".join(f"blockstore {group} {line}" for line in lines), role)
-        for group in ("bucket snapshot", "snapshot")
-        for lines, role in (
-            (("create {b} s", "hold {b} s", "together t {b}"), "edit"),
-            (("release {b} full", "delete {b} full --yes"), "write"),
-        )
-    ),
 ]
 """The attempts that release 0.3.0 can make too."""
 
@@ -135,7 +127,22 @@ SINCE_0_4 = [
     Attempt("blockstore bucket delete {b} --even-locked --yes", "admin", LOCKS),
 ]
 
+
+def _snapshot_commands(snapshot: str, together: str) -> list[Attempt]:
+    """Return the commands that take a snapshot's name, which follows the bucket's in `snapshot`."""
+    return [
+        Attempt("; ".join(f"blockstore {group} {line}" for line in lines), role)
+        for group in ("bucket snapshot", "snapshot")
+        for lines, role in (
+            ((f"create {snapshot}s", f"hold {snapshot}s", f"together {together}"), "edit"),
+            ((f"release {snapshot}full", f"delete {snapshot}full --yes"), "write"),
+        )
+    ]
+
+
+BEFORE_0_6 = _snapshot_commands("{b} ", "t {b}")
 SINCE_0_6 = [
+    *_snapshot_commands("{b}@", "{b}@t"),
     Attempt("bucket.put_many([('{name}', b'x')])", "edit"),
     Attempt("bucket['{name}'] = b'x'; del bucket['{name}']", "edit"),
 ]
