@@ -48,7 +48,7 @@ OnChecked = Callable[[int], None]
 """A progress callback that receives a count of checked keys."""
 
 
-LEFTOVER = re.compile(rb"\.(blockstore|restoring)-[0-9a-f]{16}")
+LEFTOVER = re.compile(rb"\.(blockstore|copying|restoring)-[0-9a-f]{16}")
 """The temporary names that copies and restores use until they are complete."""
 
 

@@ -25,6 +25,7 @@ from blockstore.models.tree_rules import TreeTransaction
 from blockstore.trees import context
 from blockstore.trees.atomic_write import NewTreeEntry
 from blockstore.trees.context import allocate_number
+from blockstore.trees.copying import HIDDEN_PREFIX
 from blockstore.trees.storage import commit
 from tests.support.waiting import LIMIT_SECONDS
 
@@ -152,9 +153,11 @@ def test_offline_repair_removes_temporary_files(tree) -> None:
     with pytest.raises(KeyboardInterrupt):
         tree.restore("/docs", "s", "/docs/again", die)
     tree.write("/docs/deep/.blockstore-0123456789abcdef", b"x" * 2 * MIB)
-    assert len(tree.listdir("/docs")) == 4
-    assert (len(tree.check(repair=True)[0]), tree.check(repair=True)[1]) == (2, 0)
-    assert tree.check(repair=True, offline=True)[1] == 2
+    tree.mkdir(leftover := f"/docs/{HIDDEN_PREFIX}0123456789abcdef")
+    tree.write(f"{leftover}/a", b"1")
+    assert len(tree.listdir("/docs")) == 5
+    assert (len(tree.check(repair=True)[0]), tree.check(repair=True)[1]) == (3, 0)
+    assert tree.check(repair=True, offline=True)[1] == 3
     assert tree.check() == ([], 0)
     assert [tree.listdir("/docs"), tree.listdir("/docs/deep")] == [[".blockstore-notes", "a", "deep"], ["b"]]
 
