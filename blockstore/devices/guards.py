@@ -34,6 +34,7 @@ from blockstore.errors import (
     PermissionDenied,
     PreconditionFailed,
     QuorumLost,
+    ReadOnlyVolume,
     Unavailable,
     UnknownFormat,
 )
@@ -160,6 +161,8 @@ async def guard_deletion(
         previous = await _fence_for_deletion(session, limit, force=force)
     except NoSpace:
         pass  # The claim was checked, and deleting is the way out of a full store.
+    except ReadOnlyVolume:
+        pass  # No gateway can claim the device either.
     except UNSERVED_ERRORS:
         if not even_unserved:
             raise

@@ -198,3 +198,15 @@ async def test_check_at_a_forced_primary_finds_settings_that_it_missed(sites) ->
     assert [problem.code for problem in (await munich.check_mirrors(ignore=["unrelated"])).problems] == [
         "settings"
     ]
+
+
+@pytest.mark.parametrize("even_held", [False, True])
+async def test_device_can_be_deleted_after_its_mirror_is_removed(sites, even_held) -> None:
+    berlin, munich = sites
+    await (await berlin.create_block_device("disk", 1 << 20)).write(0, b"x" * 4096)
+    await munich.add_mirror("disk", peer="berlin")
+    await munich.sync_mirror("disk")
+    await munich.remove_mirror("disk")
+    await munich.delete_block_device("disk", even_held=even_held)
+    with pytest.raises(NotFound):
+        await munich.block_device("disk")
