@@ -10,7 +10,7 @@ from bisect import bisect_left
 from collections import Counter
 from typing import Generic, TypeVar
 
-from blockstore.codec.files.control_record import VolumeRecord
+from blockstore.codec.files.control_record import CloneRecord, VolumeRecord
 from blockstore.ids import NodeId, VolumeId
 
 R = TypeVar("R")
@@ -54,6 +54,36 @@ class RecordIndex(Generic[R]):
         else:
             self._keys.insert(position, key)
             self._records.insert(position, record)
+        return previous
+
+
+class CloneIndex(RecordIndex[CloneRecord]):
+    """The clone records, also grouped by their bases."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.by_base: dict[VolumeId, dict[VolumeId, int]] = {}
+        """The clones of each base with their anchors. Callers must not modify or keep the mappings."""
+        self._bases: frozenset[VolumeId] | None = None
+
+    def bases(self) -> frozenset[VolumeId]:
+        if self._bases is None:
+            self._bases = frozenset(self.by_base)
+        return self._bases
+
+    def update(self, key: str, record: CloneRecord | None) -> CloneRecord | None:
+        previous = super().update(key, record)
+        if previous is not None:
+            for base in previous.bases:
+                del self.by_base[base.volume][previous.volume]
+                if not self.by_base[base.volume]:
+                    del self.by_base[base.volume]
+                    self._bases = None
+        if record is not None:
+            for base in record.bases:
+                if base.volume not in self.by_base:
+                    self.by_base[base.volume], self._bases = {}, None
+                self.by_base[base.volume][record.volume] = base.anchor
         return previous
 
 

@@ -6,7 +6,7 @@ only if the scope also includes all its bases. This module performs no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 
 from blockstore.codec.files.control_record import DELETED, ScopedCredentialRecord
 from blockstore.codec.messages import RetainedSpace, ScopeReport
@@ -49,7 +49,7 @@ def require_volume(views: Views, peer: Peer, volume: VolumeId) -> str:
     if not (role := find_role(scope, name)):
         raise outside_scope(f"The scope of {peer} does not include volume {volume}.")
     if not _exists(views, volume):
-        if not any(_is_usable(views, scope, clone) for clone in _list_clones(views, volume)):
+        if not any(_is_usable(views, scope, clone) for clone in views.clones_of(volume)):
             raise NotFound(f"volume {volume}")
         return "read"
     if not _is_usable(views, scope, volume):
@@ -137,7 +137,3 @@ def _is_usable(views: Views, scope: Scope, volume: VolumeId) -> bool:
     clone = views.clone(volume)
     lineage = (volume, *(base.volume for base in clone.bases)) if clone else (volume,)
     return _exists(views, volume) and all(find_role(scope, find_given_name(views, each)) for each in lineage)
-
-
-def _list_clones(views: Views, volume: VolumeId) -> Iterator[VolumeId]:
-    return (clone.volume for clone in views.clones() if any(base.volume == volume for base in clone.bases))

@@ -57,7 +57,7 @@ from blockstore.codec.files.control_record import (
     decode_record,
 )
 from blockstore.codec.messages import NO_GUARD, ArchiveView, NodeView, VolumeView
-from blockstore.control.state.indexes import RecordIndex, VolumeIndex
+from blockstore.control.state.indexes import CloneIndex, RecordIndex, VolumeIndex
 from blockstore.control.state.machine import ControlState, VersionedValue
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.ids import DiskId, NodeId, VolumeId
@@ -293,7 +293,7 @@ class Views:
         self.state = state
         self._moved = moved
         self._decoded: dict[str, tuple[VersionedValue, ControlRecord]] = {}
-        self._volumes = VolumeIndex()
+        self._volumes, self._clones = VolumeIndex(), CloneIndex()
         self._indexes: dict[str, RecordIndex[Any]] = {}
         self._needed: tuple[object, object, frozenset[VolumeId]] = None, None, frozenset()
         self._derived: dict[Callable[[Views], object], tuple[tuple[int, ...], object]] = {}
@@ -530,7 +530,7 @@ class Views:
         return self._all("deleted/", DeletedVolumeRecord)
 
     def clones(self) -> tuple[CloneRecord, ...]:
-        return self._all("clone/", CloneRecord)
+        return self._clone_index().records()
 
     def schedules(self) -> tuple[ScheduleRecord, ...]:
         """Return all snapshot schedules."""
@@ -559,7 +559,7 @@ class Views:
 
     def bases(self) -> frozenset[VolumeId]:
         """Return the volumes whose chunks some clone may refer to."""
-        return self.cached(_bases, ("clone/",))
+        return self._clone_index().bases()
 
     def needed_volumes(self) -> frozenset[VolumeId]:
         """Return the volumes whose data can still be read, directly or through a clone."""
@@ -574,7 +574,11 @@ class Views:
 
     def anchors_in_use(self, volume: VolumeId) -> tuple[int, ...]:
         """Return the volume's anchors, once per clone that needs them. Nested clones share an anchor."""
-        return tuple(self.cached(_anchors_by_base, ("clone/",)).get(volume, ()))
+        return tuple(self.clones_of(volume).values())
+
+    def clones_of(self, volume: VolumeId) -> Mapping[VolumeId, int]:
+        """Return the clones that may refer to the volume's chunks, each with its anchor there."""
+        return self._clone_index().by_base.get(volume, {})
 
     def volumes_of(self, owner: NodeId) -> tuple[VolumeRecord, ...]:
         """Return the records of the volumes that a node owns, as the same tuple until one of them changes."""
@@ -676,6 +680,10 @@ class Views:
         self._refresh(self._volumes, "volume/", VolumeRecord)
         return self._volumes
 
+    def _clone_index(self) -> CloneIndex:
+        self._refresh(self._clones, "clone/", CloneRecord)
+        return self._clones
+
     def _refresh(self, index: RecordIndex[R], folder: str, kind: type[R]) -> None:
         """Apply the folder's changes to its index. After a decoding error, the next call repeats them."""
         modified = self.state.folder_modified(folder)
@@ -688,15 +696,6 @@ class Views:
         for key in keys:
             index.update(key, self._find(key, kind))
         index.revision = modified
-
-
-def _anchors_by_base(views: Views) -> dict[VolumeId, list[int]]:
-    """Map each volume that clones refer to to its anchors, once per clone."""
-    anchors: dict[VolumeId, list[int]] = {}
-    for clone in views.clones():
-        for base in clone.bases:
-            anchors.setdefault(base.volume, []).append(base.anchor)
-    return anchors
 
 
 def _nodes_by_machine(views: Views) -> Mapping[str, tuple[NodeId, ...]]:
@@ -715,7 +714,3 @@ def _disks_by_node(views: Views) -> Mapping[NodeId, tuple[DiskRecord, ...]]:
     for disk in views.disks():
         disks[disk.node] = (*disks.get(disk.node, ()), disk)
     return disks
-
-
-def _bases(views: Views) -> frozenset[VolumeId]:
-    return frozenset(views.cached(_anchors_by_base, ("clone/",)))

@@ -51,8 +51,7 @@ def remove_guard(draft: TransactionBuilder, views: Views, volume: VolumeRecord, 
 
 def check_policy_unlocked(draft: TransactionBuilder, views: Views, volume: VolumeRecord) -> None:
     """Refuse a change of policy that could leave locked versions on one disk. A clone's may be shared."""
-    clones = (clone for clone in views.clones() if any(base.volume == volume.volume for base in clone.bases))
-    for record in (volume, *(views.volume(clone.volume) for clone in clones)):
+    for record in (volume, *map(views.volume, sorted(views.clones_of(volume.volume)))):
         if record is not None and _rely_on_guard(draft, views, record) == GUARD_LOCKED:
             raise object_locked(
                 f"Bucket {record.name!r} has Object Lock, so only the role admin can change the storage "

@@ -134,8 +134,7 @@ def _find_clone_heads(views: Views, volume: VolumeId) -> list[Extent]:
     Only the clones' records refer to them. The claim has made the replica current, and has ended the earlier
     owners' transactions.
     """
-    clones = (clone for clone in views.clones() if any(base.volume == volume for base in clone.bases))
-    records = filter(None, (views.volume(clone.volume) for clone in clones))
+    records = filter(None, map(views.volume, views.clones_of(volume)))
     roots = (decode_root(record.root) for record in records if record.root is not None)
     return [extent for root in roots if root.volume == volume for extent in root.extents]
 

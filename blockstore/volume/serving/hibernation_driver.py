@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from itertools import chain, islice
+from itertools import islice
 
 import trio
 
@@ -71,9 +71,10 @@ class HibernationManager:
         self._outdated: set[VolumeId] = set()  # The cluster changed while they were settling.
         self._alarms, self._snapshot_alarms = Alarms(), Alarms()  # Monotonic and wall-clock times.
         self._related: set[VolumeId] = set()  # Hibernating clones and volumes with anchors.
+        self._bases: set[VolumeId] = set()  # The latter.
         self._inspections_changed, self._wakes_changed = trio.Event(), trio.Event()
         self._cluster: object = None
-        self._clones: object = None
+        self._clones_revision = -1
         self._live = frozenset[NodeId]()
         self._wall = float("-inf")
         self._balance_at = float("-inf")
@@ -125,6 +126,8 @@ class HibernationManager:
         self._alarms.set(volume, service.repair.next_inspection_at())
         if service.state.anchors or self._services.control.views.clone(volume) is not None:
             self._related.add(volume)
+        if service.state.anchors:
+            self._bases.add(volume)
         if volume in self._outdated:
             self._outdated.remove(volume)
             self._inspections.add(volume)
@@ -139,6 +142,7 @@ class HibernationManager:
         self._alarms.set(volume, NEVER)
         self._snapshot_alarms.set(volume, NEVER)
         self._related.discard(volume)
+        self._bases.discard(volume)
 
     def remove(self, volume: VolumeId) -> None:
         """Forget a volume whose owner has stopped."""
@@ -181,11 +185,11 @@ class HibernationManager:
         if self._has_cluster_changed():
             for volume in self._volumes:
                 self.inspect_soon(volume)
-        clones = state.folder_modified("clone/"), state.folder_modified("deleted/")
-        if clones != self._clones:
-            self._clones = clones
-            self._summary.reclassify(self._related)
-            for volume in chain(sorted(self._related), self._active):
+        if (revision := max(map(state.folder_modified, ("clone/", "deleted/")))) != self._clones_revision:
+            affected = self._find_affected_by_clones()
+            self._clones_revision = revision
+            self._summary.reclassify(affected & self._related)
+            for volume in sorted(affected):
                 self.inspect_soon(volume)
         for volume in self._alarms.take_due(clock.now()):
             self.inspect_soon(volume)
@@ -195,6 +199,17 @@ class HibernationManager:
             if volume not in self._inspections and self._may_settle(service):
                 self._inspections.add(volume, is_urgent=True)
                 self._inspections_changed.set()
+
+    def _find_affected_by_clones(self) -> set[VolumeId]:
+        """Return the bases, and the clones whose own record or whose base has changed."""
+        views = self._services.control.views
+        changed, deleted = (
+            views.changed_volumes(self._clones_revision, each) for each in ("clone/", "deleted/")
+        )
+        if changed is None or deleted is None:
+            return self._related | self._active.keys()
+        active_bases = (volume for volume, service in self._active.items() if service.state.anchors)
+        return self._bases.union(active_bases, changed, *map(views.clones_of, deleted))
 
     def _may_settle(self, service: VolumeService) -> bool:
         """Return True if the volume is awake, has had no recent request and has no work."""
