@@ -21,6 +21,7 @@ from blockstore.codec.messages import (
     VolumeCall,
     WriteMany,
 )
+from blockstore.codec.versions import object_key
 from blockstore.config import APPEND_BYTES_MAX
 from blockstore.errors import BlockStoreError, NoSpace
 from blockstore.ids import ChunkId, DiskId, KiB
@@ -38,6 +39,8 @@ from blockstore.volume.serving.audit import is_name
 
 FULL_ENTRY_BYTES_MAX = 64 * KiB
 """The entries without values that a volume accepts on a full store. They use the reserve for deletes."""
+COPIED_META_BYTES = 512
+"""What a copy is charged for the metadata and extents of its source, which the request does not show."""
 
 
 class SpaceAdmission:
@@ -196,17 +199,30 @@ def _changed_keys(op: object) -> frozenset[bytes] | None:
 
 
 def _count_entry_bytes(entries: Sequence[Put | KeyWrite | KeyMutation]) -> int:
-    return sum(RECORD_BYTES + len(entry.key) + len(entry.meta or b"") for entry in entries)
+    sizes = (COPIED_META_BYTES if entry.meta is None else len(entry.meta) for entry in entries)
+    return sum(RECORD_BYTES + len(entry.key) for entry in entries) + sum(sizes)
 
 
 def _empty_entries_of(op: object, kind: str) -> Sequence[KeyWrite | KeyMutation]:
-    """Return the names that a request adds without values, unless it also deletes a key."""
+    """Return the names that a request adds without values, and its copies, unless it also deletes a key."""
     entries: Sequence[KeyWrite | KeyMutation] = ()
+    copies: Sequence[KeyMutation] = ()
     if isinstance(op, WriteMany) and kind == "bucket" and all(each.meta is not None for each in op.changes):
         entries = op.changes
     elif isinstance(op, ChangeKeys) and all(each.meta is not None or each.source for each in op.mutations):
         entries = [each for each in op.mutations if kind == "tree" and each.expected == ABSENT]
-    return [entry for entry in entries if not entry.size and is_name(entry.key, kind)]
+        copies = [each for each in op.mutations if _is_copy(each, kind)]
+    elif isinstance(op, Restore):
+        pairs = zip(op.keys, op.targets, strict=False)
+        copies = [KeyMutation(target) for key, target in pairs if target != key]
+    return [*copies, *(entry for entry in entries if not entry.size and is_name(entry.key, kind))]
+
+
+def _is_copy(mutation: KeyMutation, kind: str) -> bool:
+    """Return True if the mutation adds another name's data. Bringing back an earlier state is no copy."""
+    if kind == "tree":
+        return bool(mutation.source) and mutation.source != mutation.key and mutation.key.startswith(b"d")
+    return bool(mutation.source) and object_key(mutation.source) != object_key(mutation.key)
 
 
 def _values_of(op: object) -> Sequence[Put | KeyWrite | KeyMutation]:

@@ -137,3 +137,24 @@ def test_embedded_store_refuses_limits(tmp_path):
         pytest.raises(blockstore.InvalidRequest, match="set-quota"),
     ):
         store.set_limit("a*", bytes=MiB)
+
+
+@pytest.mark.parametrize("method", ["copy", "restore"])
+def test_copies_count_against_the_limit(admin, method):
+    bucket = admin.create_bucket(f"{method}-a")
+    bucket.put("old", DATA)
+    bucket.snapshot("s")
+    admin.set_limit(f"{method}-*", bytes=3 * MiB)
+    wait_until(lambda: is_refused(lambda: bucket.put("x", b"1"), LimitExceeded))
+
+    def copy_often():
+        for number in range(200):
+            if method == "copy":
+                bucket.copy("old", f"copy-{number}")
+            else:
+                bucket.restore("old", at="s", to=f"copy-{number}")
+
+    assert is_refused(copy_often, LimitExceeded)
+    bucket.rename("old", "renamed")
+    bucket.rollback("s")
+    assert [info.name for info in bucket.list()] == ["old"]
