@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Sequence
 
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.messages import Entry, ListKeys
+from blockstore.codec.messages import NEW_READER, Entry, ListKeys
 from blockstore.errors import Corrupt
 from blockstore.ids import MiB
 from blockstore.models.object_time import is_same_write
@@ -79,12 +79,12 @@ async def iterate_entries(
     session: VolumeSession, prefix: bytes, at: int, timeout: TimeLimit, *, with_extents: bool = False
 ) -> AsyncGenerator[Entry]:
     """Yield the entries whose keys begin with `prefix`, in key order, all as of one sequence."""
-    start = b""
+    start, reader = b"", NEW_READER
     while True:
-        op = ListKeys(prefix=prefix, at=at, start=start, with_extents=with_extents)
+        op = ListKeys(prefix=prefix, at=at, start=start, with_extents=with_extents, reader=reader)
         page = await session.fetch_page(op, timeout)
         for entry in page.entries:
             yield entry
         if not page.more:
             return
-        at, start = page.at, page.next
+        at, start, reader = page.at, page.next, page.reader

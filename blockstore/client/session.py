@@ -87,6 +87,8 @@ Memory stays bounded, and a transfer of any size continues while it makes progre
 appends, which keeps the chunk's members busy.
 """
 
+LEAVE_SECONDS = 1.0
+"""How long a finished listing tries to end its view."""
 
 REWRITES_MIN = 3
 """The minimum number of times a large value is rewritten after failovers. More follow until its timeout."""
@@ -319,8 +321,17 @@ class VolumeSession(CombiningSession):
         return (await self.request(Lookup(key, at, 0, -1, False), timeout)).entry
 
     async def fetch_page(self, op: ListKeys, timeout: TimeLimit) -> KeyPage:
-        """Return a page of a listing. Raise `NotFound` if the listed state no longer exists."""
-        return await self.request(op, timeout)
+        """Return a page of a listing. Raise `NotFound` if the listed state no longer exists.
+
+        Only a listing with a `reader` gets a view, which it leaves after its last page.
+        """
+        if not (op.at or op.reader):
+            op = msgspec.structs.replace(op, without_view=True)
+        page = await self.request(op, timeout)
+        if page.reader and not page.more:
+            with suppress(BlockStoreError):  # The view then expires.
+                await self.request(ListKeys(at=page.at, without_view=True, reader=page.reader), LEAVE_SECONDS)
+        return page
 
     async def fetch(self, key: bytes, at: int, start: int, end: int, timeout: TimeLimit) -> tuple[int, bytes]:
         """Return the sequence number of the version visible at `at`, and its bytes `[start, end)`.

@@ -15,7 +15,10 @@ from __future__ import annotations
 from typing import Final
 
 LEVELS: Final = {
-    9: "Restoring snapshots from a backup; later times for replaced objects; outcomes of backup runs.",
+    9: (
+        "Restoring snapshots from a backup; later times for replaced objects; outcomes of backup runs; "
+        "reclaiming what no clone reads."
+    ),
 }
 
 LEVEL: Final = max(LEVELS)
@@ -31,6 +34,7 @@ UPGRADE_PROCEDURE: Final = (
 )
 
 LEVEL_WITH_BACKUP_OUTCOMES: Final = 9
+LEVEL_WITH_CHUNK_RELEASES: Final = 9
 LEVEL_WITH_OBJECT_TIMES: Final = 9
 LEVEL_WITH_SNAPSHOT_IMPORTS: Final = 9
 

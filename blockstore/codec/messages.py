@@ -213,7 +213,7 @@ WireMessage = (
     | RetireNames | UnconfirmedWrite | AwaitCaches | CachesState
     | FetchSetting | SettingValue | ChangeSetting | FetchMarks | Marks
     | FetchUsage | UsageResponse | CheckQuota | FetchRole | RoleState | ChangeRole | WriteMirrored
-    | SnapshotAlias | ReviseSnapshots | SnapshotImport
+    | SnapshotAlias | ReviseSnapshots | SnapshotImport | ReleaseChunks | ChunkNeeds | ReviewAnchors
     | ChangeVersions | ListVersions | FindVersions | WriteMirroredVersions | VersionPage
     | PreviewPolicy | PolicyPreview
     | FetchView | View | CreateVolume | DeleteVolume | ListVolumes | Volumes | Transact | TransactResponse

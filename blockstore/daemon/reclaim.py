@@ -46,7 +46,14 @@ async def reclaim(control: ControlPlane, disks: Mapping[DiskId, FragmentStore]) 
         for disk, fragment_store in list(disks.items()):  # A disk may be added during the iteration.
             backlog = backlogs.setdefault(disk, _Backlog())
             backlog.add_deletions(control.views)
-            is_complete &= await _reclaim_disk(fragment_store, backlog, control.views.bases())
+            unneeded = (backlog.unfenced | backlog.fenced) - control.views.bases()
+            if fragment_store.allocator.workspace.is_short and any(
+                map(fragment_store.inventory.chunks_of, unneeded)
+            ):
+                fragment_store.allocator.workspace.note_deletion()
+        for disk, fragment_store in list(disks.items()):
+            if disk in backlogs:
+                is_complete &= await _reclaim_disk(fragment_store, backlogs[disk], control.views.bases())
         with trio.move_on_after(float("inf") if is_complete else RETRY_SECONDS):
             await control.changed(revision)
 
@@ -105,6 +112,7 @@ async def _delete_fragments(fragment_store: FragmentStore, volume: VolumeId) -> 
     errors: list[BlockStoreError] = []
     for first in range(0, len(chunks), CONCURRENT_DELETES):
         batch = chunks[first : first + CONCURRENT_DELETES]
+        fragment_store.allocator.workspace.note_deletion()
         outcomes = await _run_concurrently(
             [partial(fragment_store.delete, chunk, LAST_EPOCH) for chunk in batch]
         )

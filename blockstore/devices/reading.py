@@ -417,7 +417,7 @@ async def fetch_versions(
     session: VolumeSession, at: int, start: bytes, end: bytes, timeout: TimeLimit, limit: int = 1_000
 ) -> tuple[list[BlockVersion], bytes]:
     """Return one page of key versions in [start, end) and the next start key, which is empty at the end."""
-    op = ListKeys(block.SPAN_PREFIX, b"", b"", limit, at, start, end=end, without_view=True)
+    op = ListKeys(block.SPAN_PREFIX, b"", b"", limit, at, start, end=end)
     page = await session.fetch_page(op, timeout)
     entries = page.entries
     if not at and len(start) > _SPAN_KEY_BYTES:

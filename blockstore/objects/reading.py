@@ -17,7 +17,7 @@ from blockstore.client.reads.index_fetch import PAGE_KEYS
 from blockstore.client.reads.snapshot_reader import VersionSource
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.messages import Entry, ListKeys
+from blockstore.codec.messages import NEW_READER, Entry, ListKeys
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import InvalidRequest, NotFound, ProtocolViolation
 from blockstore.models.bucket import (
@@ -336,6 +336,7 @@ class KeyPageCursor:
     def __init__(self, prefix: bytes, delimiter: bytes, at: int) -> None:
         self._prefix, self._delimiter, self._at = prefix, delimiter, at
         self._view = 0  # The sequence at which the first page was read.
+        self._reader = 0 if at else NEW_READER
         self._after: bytes = b""
         self._start: bytes = b""
         self._more = True
@@ -344,15 +345,18 @@ class KeyPageCursor:
         """Fetch the next page, which is empty at the end of the listing."""
         while self._more:
             at = self._at or self._view
-            op = ListKeys(self._prefix, self._after, self._delimiter, PAGE_KEYS, at, self._start)
+            op = ListKeys(
+                self._prefix, self._after, self._delimiter, PAGE_KEYS, at, self._start, reader=self._reader
+            )
             try:
                 page = await session.fetch_page(op, timeout)
             except NotFound:
                 if not self._view:
                     raise
-                self._view = 0  # The view expired or its owner failed. List the current state.
+                # The view expired or its owner failed. List the current state.
+                self._view, self._reader = 0, NEW_READER
                 continue
-            self._view = 0 if self._at else page.at
+            self._view, self._reader = 0 if self._at else page.at, page.reader
             if page.more and not page.entries and page.next <= self._start:
                 raise ProtocolViolation(
                     "Invalid response from the node that serves the bucket: the listing does not advance."

@@ -149,9 +149,7 @@ class TreeCopy:
             await reveal_deferred_files(live.session, live.view.volume, inode, timeout)
         prefix, start = directory_prefix(inode.ino), b""
         while True:
-            request = ListKeys(
-                prefix, at=self._source.at, start=start, limit=ENTRIES_PER_REQUEST, without_view=True
-            )
+            request = ListKeys(prefix, at=self._source.at, start=start, limit=ENTRIES_PER_REQUEST)
             page = await live.session.fetch_page(request, timeout)
             entries = [
                 SourceFile(
@@ -277,7 +275,7 @@ class TreeCopy:
         """Return the number of a live file's data keys and the sum of their sequences, which only rise."""
         n_keys, total, start = 0, 0, b""
         while not self._source.at:
-            request = ListKeys(span_prefix(data), start=start, without_view=True)
+            request = ListKeys(span_prefix(data), start=start)
             page = await self._live.session.fetch_page(request, self._timeout)
             n_keys += len(page.entries)
             total += sum(entry.sequence for entry in page.entries)

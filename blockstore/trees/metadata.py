@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TypeVar
 
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.messages import Entry, ListKeys
+from blockstore.codec.messages import NEW_READER, Entry, ListKeys
 from blockstore.errors import NotFound
 from blockstore.models import tree_rules as rules
 from blockstore.models.tree import (
@@ -117,13 +117,15 @@ async def _fetch_all_entries(
     tree: TreeContext, path: str, prefix: bytes, timeout: TimeLimit
 ) -> list[TreeEntry]:
     entries: list[TreeEntry] = []
-    at, start = tree.at, b""
+    at, start, reader = tree.at, b"", NEW_READER
     while True:
-        page = await tree.session.fetch_page(ListKeys(prefix=prefix, at=at, start=start), timeout)
+        page = await tree.session.fetch_page(
+            ListKeys(prefix=prefix, at=at, start=start, reader=reader), timeout
+        )
         entries += await _fetch_entries(tree, path, prefix, page.entries, timeout)
         if not page.more:
             return entries
-        at, start = page.at, page.next
+        at, start, reader = page.at, page.next, page.reader
 
 
 async def fetch_directory_page(

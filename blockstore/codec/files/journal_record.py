@@ -174,6 +174,7 @@ class MovedRecord(_Record, frozen=True, tag=12):
     """
 
     moves: tuple[tuple[bytes, int, tuple[Extent, ...]], ...]
+    existing: tuple[Extent, ...] = ()  # Earlier records name these too. Only estimates depend on the field.
 
 
 class MergedRecord(_Record, frozen=True, tag=69):
@@ -358,6 +359,16 @@ class AnchorReleasedRecord(_Record, frozen=True, tag=15):
     anchor: int
 
 
+class UnanchoredRecord(_Record, frozen=True, tag=71):
+    """The release of chunks from the anchors that end before `opened`, whose clones do not need them.
+
+    The chunks count as opened at that sequence. Written from level 9 on.
+    """
+
+    chunks: tuple[ChunkId, ...]
+    opened: int
+
+
 class FlattenedRecord(_Record, frozen=True, tag=16):
     """The end of flattening: the index no longer references other volumes' chunks.
 
@@ -527,6 +538,7 @@ JournalRecord = (
     | MovedRecord
     | MergedRecord
     | AnchorReleasedRecord
+    | UnanchoredRecord
     | FlattenedRecord
     | PlacedRecord
     | ControlCopyRecord

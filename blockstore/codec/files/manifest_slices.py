@@ -30,8 +30,9 @@ CHECKSUM_SLICE_BYTES = 4 * MiB
 _PLACEMENT_START = rb"\x93" + 2 * INTEGER
 _DISKS = b"(?:%s)" % b"|".join(rb"\x%x%s{%d}" % (0x90 + n, INTEGER, n) for n in range(1, 16))
 _PURPOSE = rb"(?:\xa4data|\xa7journal|\xa6packed|\xa3run)"
+_CHUNK = CHUNK_ID_PATTERN + _PLACEMENT_START + _DISKS + INTEGER + _PURPOSE + 6 * INTEGER
 _ITEM_PATTERNS = {
-    "chunks": rb"\x9a" + CHUNK_ID_PATTERN + _PLACEMENT_START + _DISKS + INTEGER + _PURPOSE + 6 * INTEGER,
+    "chunks": rb"\x9c%s%s|\x9a%s" % (_CHUNK, 2 * INTEGER, _CHUNK),  # With and without `repeated_*`.
     "foreign": rb"\x92" + CHUNK_ID_PATTERN + _PLACEMENT_START + _DISKS,
 }
 

@@ -123,7 +123,10 @@ class StoredChunk(msgspec.Struct, frozen=True, array_like=True, gc=False):
     live_bytes: int
     committed: int  # Per fragment: the end of the data that was ever referenced.
     named: int = 0  # Per fragment: the bytes named by puts, including failed ones.
-    opened: int = 0  # The sequence of the record that opened the chunk.
+    opened: int = 0  # The sequence of the record that opened the chunk, or that follows its last anchor.
+    # Bounds for the live bytes that are further references to an extent. Releases before 0.7.0 drop them.
+    repeated_min: int = 0
+    repeated_max: int = -1  # -1 if it is unknown.
 
 
 class ForeignChunk(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -253,6 +253,10 @@ class KeyPage(WireStruct, frozen=True, tag=39):
     placements: dict[ChunkId, Placement] = msgspec.field(default_factory=dict)
     """The placement of every chunk that is referenced or must be read."""
     companion: Entry | None = None  # The entry of `ListKeys.companion`, without extents, if the key exists.
+    reader: int = 0  # The listing's ID among the readers of the view `at`. Pass it for the next page.
+
+
+NEW_READER = -1
 
 
 class ListKeys(VolumeRequest[KeyPage], frozen=True, tag=38):
@@ -274,6 +278,8 @@ class ListKeys(VolumeRequest[KeyPage], frozen=True, tag=38):
     without_view: bool = False  # No later page will pass `at`, so the owner need not retain this state.
     with_versions: bool = False  # Without a prefix, begin at `VERSION_KEYS`.
     companion: bytes = b""  # Another key to read atomically with the page.
+    reader: int = 0
+    """`NEW_READER`, or the last page's `reader`. With `without_view`, that reader leaves and gets no keys."""
 
 
 class SnapshotDelete(VolumeRequest[Ok], frozen=True, tag=41):
@@ -812,6 +818,33 @@ class FindVersions(VolumeRequest[LookupManyResponse], frozen=True, tag=105):
     at: int = 0
 
 
+IS_PINNED = -1
+STAY, MOVE_PACED, MOVE_LEASED, MOVE_TO_RESERVE = range(4)
+"""What a clone does with its values in a base's chunks. With the last two, the base has the workspace."""
+
+
+class ChunkNeeds(WireStruct, frozen=True, tag=312):
+    """For each chunk, the disk space that moving a clone's values out of it would take.
+
+    0 promises that the clone, its snapshots and its future clones will never read the chunk. `IS_PINNED`
+    marks a chunk that holds the clone's index.
+    """
+
+    disk_bytes: tuple[int, ...] | None  # None until the work has ended. Repeat the call with the same ID.
+    idle_seconds: float = 0.0  # The time since the work last advanced.
+
+
+class ReleaseChunks(VolumeRequest[ChunkNeeds], frozen=True, tag=311):
+    """A request of a base's owner that a clone give up those of its chunks that it does not need. Level 9."""
+
+    chunks: tuple[ChunkId, ...]
+    moving: int = STAY
+
+
+class ReviewAnchors(VolumeRequest[Ok], frozen=True, tag=313):
+    """A notice from a clone's owner to a base that the clone has deleted shared data. Level 9."""
+
+
 VolumeOp = (
     Put
     | AcceptLoss
@@ -853,5 +886,7 @@ VolumeOp = (
     | ListVersions
     | FindVersions
     | WriteMirroredVersions
+    | ReleaseChunks
+    | ReviewAnchors
 )
 """The requests that an owner handles."""

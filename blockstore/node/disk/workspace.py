@@ -61,6 +61,10 @@ class WorkspaceArbiter:
         if self.is_short and not was_short:
             self._grace_until = now + TIMERS.offer_grace
 
+    def on_deleting(self, now: float) -> None:
+        """Let writes wait, because fragments of a deleted volume are about to be removed."""
+        self._grace_until = now + TIMERS.offer_grace
+
     def on_offer(self, node: NodeId, offer: SpaceOffer, now: float) -> None:
         """Replace a node's offer, and lease the workspace to it if that is free and its pass is the best."""
         previous = self._recent(now, TIMERS.offer).get(node)

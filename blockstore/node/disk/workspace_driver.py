@@ -19,6 +19,7 @@ class DiskWorkspace:
         self._arbiter = WorkspaceArbiter()
         self._now = 0.0
         self._n_sharing = 0
+        self._has_deleted = False
 
     @property
     def is_short(self) -> bool:
@@ -30,14 +31,25 @@ class DiskWorkspace:
 
     def poll(self, now: float, n_sharing: int) -> None:
         """Measure the disk, which is one of `n_sharing` on its file system."""
-        self._now, self._n_sharing = now, n_sharing
+        self._n_sharing = n_sharing
+        self._advance(now)
         self._measure()
 
     def exchange(self, node: NodeId, offer: SpaceOffer, now: float) -> SpaceState:
         """Accept the offer of an owners' node, and return the disk's space."""
-        self._now = now
+        self._advance(now)
         self._arbiter.on_offer(node, offer, now)
         return self._arbiter.state_for(node, self._measure(), now)
+
+    def _advance(self, now: float) -> None:
+        self._now = now
+        if self._has_deleted:
+            self._has_deleted = False
+            self._arbiter.on_deleting(now)
+
+    def note_deletion(self) -> None:
+        """Record that fragments of a deleted volume are about to be removed."""
+        self._has_deleted = True
 
     def has_headroom(self, n_bytes: int) -> bool:
         return not self.is_short or self._measure().headroom >= n_bytes

@@ -91,7 +91,7 @@ def count_unconverted_bytes(table: ChunkTable, policy: Policy, epoch: int, topol
         n_bytes += rules.misplaced_bytes(table)
     if policy.disk_class:
         n_bytes += sum(
-            entry.live_bytes
+            entry.distinct_bytes
             for chunk, entry in table.journals_with_values()
             if entry.matches_policy(policy) and holds_inherited_values(policy, epoch, chunk, entry)
         )

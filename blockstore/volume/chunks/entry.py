@@ -29,11 +29,31 @@ class ChunkEntry(msgspec.Struct, gc=False):
     purpose: str  # "journal", "data", "packed" or "run"
     session: SessionId  # The client session that was granted the chunk, or the owner's session.
     length: int = OPEN  # Length of each fragment once the chunk is sealed.
-    live_bytes: int = 0
+    live_bytes: int = 0  # Every reference counts. Only this exact figure decides whether the chunk is dead.
     committed: int = 0  # End of the last reference in each fragment; the minimum sealed length.
     named: int = 0  # Bytes per fragment that puts have claimed, whether or not they succeeded.
-    opened: int = 0  # Sequence of the record that opened the chunk.
+    opened: int = 0  # Sequence of the record that opened the chunk, or that follows its last anchor.
     faulty: int = 0  # Bit mask of the shards that are missing, damaged or inconsistent. It is not stored.
+    # Bounds for the live bytes that are further references to an extent. They differ once a reference to a
+    # chunk with copies has been freed, because only a census of the index shows whether it was the last.
+    repeated_min: int = 0
+    repeated_max: int = 0
+
+    @property
+    def distinct_bytes(self) -> int:
+        """An upper bound for the live bytes if each extent counts once. Emptying the chunk writes these."""
+        return self.live_bytes - self.repeated_min if self.live_bytes > 0 else 0
+
+    @property
+    def doubtful_bytes(self) -> int:
+        """The part of `distinct_bytes` that may be garbage."""
+        return self.repeated_max - self.repeated_min
+
+    def bound_repeats(self, least: int, most: int) -> None:
+        """Set the bounds, limited to what the live bytes allow."""
+        limit = max(0, self.live_bytes - 1)
+        self.repeated_min = max(0, min(least, limit))
+        self.repeated_max = max(self.repeated_min, min(most, limit))
 
     @property
     def stored_bytes(self) -> int:
@@ -43,7 +63,7 @@ class ChunkEntry(msgspec.Struct, gc=False):
     @property
     def unused_bytes(self) -> int:
         """The stored bytes that are not live."""
-        return max(0, self.stored_bytes - max(self.live_bytes, 0))
+        return max(0, self.stored_bytes - self.distinct_bytes)
 
     @property
     def data_bytes(self) -> int:
@@ -54,7 +74,7 @@ class ChunkEntry(msgspec.Struct, gc=False):
     def small_value_bytes(self) -> int:
         """The live bytes that the owner can serve from a local replica."""
         is_served = self.placement.k == 1 and self.purpose in (JOURNAL, PACKED)
-        return max(self.live_bytes, 0) if is_served else 0
+        return self.distinct_bytes if is_served else 0
 
     @property
     def is_metadata(self) -> bool:
@@ -83,6 +103,7 @@ class ChunkEntry(msgspec.Struct, gc=False):
         return StoredChunk(
             chunk, self.placement, self.capacity, self.purpose, self.session,
             self.length, self.live_bytes, self.committed, self.named, self.opened,
+            self.repeated_min, self.repeated_max,
         )  # fmt: skip
 
 

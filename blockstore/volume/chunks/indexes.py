@@ -65,16 +65,16 @@ class PageSummary:
     """
 
     __slots__ = (
-        "data_bytes", "dead", "first_opened", "journals", "last_opened", "live_bytes", "n_chunks", "sparse",
-        "tiny", "unused_bytes",
+        "data_bytes", "dead", "doubtful_bytes", "first_opened", "journals", "last_opened", "live_bytes",
+        "n_chunks", "sparse", "tiny", "unused_bytes",
     )  # fmt: skip
 
     def __init__(self, opened: int) -> None:
         self.first_opened = self.last_opened = opened
         """Bounds for the sequences at which the chunks were opened."""
-        self.n_chunks = self.data_bytes = self.unused_bytes = 0
+        self.n_chunks = self.data_bytes = self.unused_bytes = self.doubtful_bytes = 0
         self.live_bytes: dict[Layout, int] = {}
-        """The live bytes of each layout that has any."""
+        """The distinct live bytes of each layout that has any."""
         self.dead: dict[int, None] = {}
         self.sparse: dict[int, None] = {}
         """Chunks with live values that fill less than half of them."""
@@ -92,7 +92,7 @@ class PageSummary:
         if entry.live_bytes <= 0:
             self.dead[number] = None
         elif entry.purpose != RUN:
-            if 2 * entry.live_bytes < entry.length * entry.placement.k:
+            if 2 * entry.distinct_bytes < entry.length * entry.placement.k:
                 self.sparse[number] = None
             if entry.length * TINY_SHARE < entry.capacity:
                 self.tiny[number] = None
@@ -111,7 +111,8 @@ class PageSummary:
         self.unused_bytes += sign * entry.unused_bytes
         if entry.live_bytes > 0:
             layout = entry.layout
-            self.live_bytes[layout] = n_bytes = self.live_bytes.get(layout, 0) + sign * entry.live_bytes
+            self.live_bytes[layout] = n_bytes = self.live_bytes.get(layout, 0) + sign * entry.distinct_bytes
+            self.doubtful_bytes += sign * (entry.repeated_max - entry.repeated_min)
             if not n_bytes:
                 del self.live_bytes[layout]
 

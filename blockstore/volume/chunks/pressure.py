@@ -124,11 +124,13 @@ class SpacePressure:
         """Charge a write and return True, unless it must wait. `full` is what the heartbeats report.
 
         Placement avoids full disks, so only a write that would fail waits for them. It also waits for new
-        plans, because its client may just have deleted something.
+        plans and responses, because its client may just have deleted something.
         """
         disks = self.short.intersection(need.disks)
         disks = disks & full if need.is_refused else disks - full
-        if need.is_refused and disks and self._planned_at < since:
+        if need.is_refused and any(
+            min(self._planned_at, self._heard_at.get(disk, since)) < since for disk in disks
+        ):
             return False
         if any(self.is_blocked(disk, since, full) for disk in disks):
             return False

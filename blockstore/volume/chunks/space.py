@@ -52,9 +52,14 @@ class SpaceIndex:
                         yield ChunkId(key[0], key[1], number), page[number]
 
     def live_bytes(self) -> int:
-        """Return the bytes that the current state or a snapshot refers to."""
+        """Return the bytes that the current state or a snapshot refers to. Each extent counts once."""
         n_sealed = sum(sum(summary.live_bytes.values()) for summary in self.summaries.values())
-        return n_sealed + sum(max(entry.live_bytes, 0) for entry in self._open.values())
+        return n_sealed + sum(entry.distinct_bytes for entry in self._open.values())
+
+    def doubtful_bytes(self) -> int:
+        """Return the part of `live_bytes` that a census may show to be garbage."""
+        holders: list[PageSummary | ChunkEntry] = [*self.summaries.values(), *self._open.values()]
+        return sum(holder.doubtful_bytes for holder in holders)
 
     def bytes_under_other_policy(self, policy: Policy, retained_through: int) -> int:
         """Return the live bytes in the chunks of another policy that no clone retains."""
@@ -66,7 +71,7 @@ class SpaceIndex:
             elif summary.last_opened > retained_through:
                 entries += self._sealed_on(key)
         return n_bytes + sum(
-            max(entry.live_bytes, 0)
+            entry.distinct_bytes
             for entry in entries
             if entry.opened > retained_through and entry.layout not in layouts
         )
@@ -80,7 +85,8 @@ class SpaceIndex:
                 n_chunks += summary.n_chunks
                 n_bytes += summary.unused_bytes
             elif summary.first_opened <= retained_through:
-                entries += self._sealed_on(key)
+                entries += (page := list(self._sealed_on(key)))
+                summary.last_opened = max(entry.opened for entry in page)  # Released chunks may be gone.
         retained = [entry for entry in entries if entry.opened <= retained_through]
         return n_chunks + len(retained), n_bytes + sum(entry.unused_bytes for entry in retained)
 

@@ -6,7 +6,8 @@ Invariants:
 - A chunk is never sealed below its committed length.
 - A chunk leaves the table only when it is sealed, unreferenced, and can receive no further reference
   (invariant 9: only the owner decides what is garbage).
-- An anchor retains all chunks opened up to a sequence for a clone. They are neither dropped nor emptied.
+- An anchor retains all chunks opened up to a sequence for a clone. They are neither dropped nor emptied,
+  until every clone has promised not to read them.
 
 A clone also refers to foreign chunks, which belong to other volumes. The table stores only their placements;
 their owners count, seal and drop them.
@@ -19,7 +20,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 from sys import intern
 
@@ -66,6 +67,10 @@ class ChunkTable:
         """Chunks opened up to this sequence are retained for clones."""
         self.foreign = ForeignChunks()
         """Chunks of other volumes that this volume refers to or has referred to."""
+        self.freed_foreign_bytes = 0
+        """The size of the references to those chunks that have been freed since the table was loaded."""
+        self.recent_copies = Counter[Extent]()
+        """The references that the current record has copied. Freeing them, as in a rename, frees no data."""
         self.in_use: Counter[Placement] = Counter()
         """Number of possibly non-empty chunks per placement. A million chunks share only a few placements."""
         self.groups: dict[GroupKey, ChunkGroup] = {}
@@ -242,8 +247,19 @@ class ChunkTable:
         for snapshot in self._snapshots:
             snapshot.preserve(chunk, entry)
 
-    def _account(self, chunk: ChunkId, entry: ChunkEntry, live_bytes: int, end: int = 0) -> None:
-        """Add `live_bytes` to the chunk, and raise its committed length to `end`."""
+    def _account(
+        self,
+        chunk: ChunkId,
+        entry: ChunkEntry,
+        live_bytes: int,
+        end: int = 0,
+        repeats: tuple[int, int] | None = None,
+    ) -> None:
+        """Add `live_bytes` to the chunk, and raise its committed length to `end`.
+
+        `repeats` are the changes of `repeated_min` and `repeated_max`. Without them, added bytes are new
+        data, and freed ones may or may not have another reference.
+        """
         if self._snapshots:
             self._preserve(chunk, entry)
         is_sealed, small_value_bytes = entry.length != OPEN, 0
@@ -252,6 +268,9 @@ class ChunkTable:
             small_value_bytes = entry.small_value_bytes
         entry.live_bytes += live_bytes
         entry.committed = max(entry.committed, end)
+        if repeats or entry.repeated_max:
+            least, most = repeats or (min(0, live_bytes), 0)
+            entry.bound_repeats(entry.repeated_min + least, entry.repeated_max + most)
         if is_sealed:
             self._space.add(chunk, entry)
             if entry.length and (added := entry.small_value_bytes - small_value_bytes):
@@ -288,6 +307,30 @@ class ChunkTable:
             if chunk not in self.foreign:
                 self._account(chunk, self._chunks[chunk], n_bytes, end)
 
+    def add_copies(self, extents: Sequence[Extent], *, is_certain: bool = True) -> None:
+        """Do what `add_live` does for extents that have a reference already, or that probably have one."""
+        for chunk, (n_bytes, end) in _by_chunk(extents).items():
+            if chunk not in self.foreign:
+                self._account(chunk, self._chunks[chunk], n_bytes, end, (is_certain * n_bytes, n_bytes))
+        if is_certain:
+            self.recent_copies.update(extents)
+
+    def narrow_repeats(self, chunk: ChunkId, least: int, most: int) -> None:
+        """Combine the bounds from a census with those that are known. Unknown chunks are ignored."""
+        if (entry := self._chunks.find(chunk)) is not None:
+            changes = max(0, least - entry.repeated_min), min(0, most - entry.repeated_max)
+            self._account(chunk, entry, 0, repeats=changes)
+
+    def unanchor(self, chunk: ChunkId, opened: int) -> None:
+        """Exempt a chunk from the anchors that end before the sequence. Unknown chunks are ignored."""
+        entry = self._chunks.find(chunk)
+        if entry is not None and entry.opened < opened:
+            self._preserve(chunk, entry)
+            entry.opened = opened
+            if entry.length != OPEN:
+                self._space.remove(chunk, entry)
+                self._space.add(chunk, entry)
+
     def mark_committed(self, extents: Iterable[Extent]) -> None:
         """Mark the extents of a run or checkpoint head as committed, so that no seal truncates them."""
         for chunk, (_, end) in _by_chunk(extents).items():
@@ -297,10 +340,28 @@ class ChunkTable:
 
     def free(self, extents: Iterable[Extent]) -> None:
         """Subtract the extents from the live bytes of their chunks."""
+        if self.recent_copies:
+            extents = self._free_copied(extents)
         for chunk, (n_bytes, _) in _by_chunk(extents).items():
             entry = self._chunks.find(chunk)
             if entry is not None:
                 self._account(chunk, entry, -n_bytes)
+            elif chunk in self.foreign:
+                self.freed_foreign_bytes += n_bytes
+
+    def _free_copied(self, extents: Iterable[Extent]) -> list[Extent]:
+        """Free the extents that certainly keep another reference, and return the others."""
+        copies, kept, others = self.recent_copies, list[Extent](), list[Extent]()
+        for extent in extents:
+            if copies.get(extent):
+                copies[extent] -= 1
+                kept.append(extent)
+            else:
+                others.append(extent)
+        for chunk, (n_bytes, _) in _by_chunk(kept).items():
+            if (entry := self._chunks.find(chunk)) is not None:
+                self._account(chunk, entry, -n_bytes, repeats=(-n_bytes, -n_bytes))
+        return others
 
     def free_all(self) -> None:
         """Mark all chunks as unreferenced. This is cheap after `free_all_sliced`."""
@@ -352,7 +413,7 @@ class ChunkTable:
         candidates = self._reclaimable(
             packing_selector(policy, journals_too=journals_too), needed, is_settled
         )
-        return sorted(candidates, key=lambda item: (item[1].live_bytes / item[1].stored_bytes, item[0]))
+        return sorted(candidates, key=lambda item: (item[1].distinct_bytes / item[1].stored_bytes, item[0]))
 
     def tiny(self, needed: frozenset[ChunkId], is_settled: IsSettled) -> list[tuple[ChunkId, ChunkEntry]]:
         """Return the sealed chunks that are nearly empty but still hold live data.
@@ -372,6 +433,14 @@ class ChunkTable:
             and (entry.purpose != DATA or entry.is_fully_claimed or is_settled(chunk, entry.session))
         )
         return list(islice(settled, CANDIDATES_MAX))
+
+    def count_live_bytes(self) -> int:
+        """Return an upper bound for the bytes that versions refer to. Each extent counts once."""
+        return self._space.live_bytes()
+
+    def count_doubtful_bytes(self) -> int:
+        """Return by how much that bound may be too high."""
+        return self._space.doubtful_bytes()
 
     def bytes_under_other_policy(self, policy: Policy) -> int:
         """Return the live bytes that still have to be moved out of chunks of another policy."""
@@ -442,6 +511,10 @@ class ChunkTable:
                 item.named,
                 item.opened,
             )
+            if item.repeated_max > 0:
+                entry.bound_repeats(item.repeated_min, item.repeated_max)
+            elif item.repeated_max < 0:
+                entry.bound_repeats(entry.live_bytes - entry.data_bytes, entry.live_bytes)
             self.open_chunk(item.chunk, entry)
 
     def foreign_to_stored(self) -> tuple[ForeignChunk, ...]:

@@ -41,8 +41,9 @@ class ReclaimStep(Enum):
     DELETE = auto()
     MOVE = auto()
     UNPIN = auto()  # The chunks are open or part of the journal. A later pass can reclaim them.
-    SURVEY = auto()  # A scan of the keys may find overridden bases or dead index entries.
+    SURVEY = auto()  # A scan of the keys may find garbage that the chunk table does not show.
     MERGE = auto()  # The chunks hold runs, which are merged into one.
+    WAIT = auto()  # The view of a listing keeps deleted data, and expires unless a reader renews it.
 
 
 class Victim(NamedTuple):
@@ -120,19 +121,18 @@ def assess(
     *,
     is_pinned: bool,
     merge_gain_bytes: int = 0,
-    repeated_bytes: int = 0,
+    clone_bytes: int = 0,
     record_bytes: int = 0,
 ) -> Victim | None:
     """Return the chunk as a victim, or None.
 
-    Padding counts as live, because a pass would write it again. `repeated_bytes` are the further references
-    to values that several versions share. `record_bytes` is the length of the open journal chunk, whose entry
+    Padding counts as live, because a pass would write it again. `clone_bytes` is what clones would have to
+    copy out of the chunk. `record_bytes` is the length of the open journal chunk, whose entry
     shows only where its last value ends.
     """
     freed = max(entry.data_bytes // entry.placement.k, record_bytes)
-    written = (
-        -(-(entry.live_bytes - repeated_bytes + padding_bytes) // policy.k) if entry.live_bytes > 0 else 0
-    )
+    kept_bytes = entry.distinct_bytes + clone_bytes
+    written = -(-(kept_bytes + padding_bytes) // policy.k) if kept_bytes else 0
     ratio = policy.n / len(entry.placement.disks)
     deferred = min(merge_gain_bytes // entry.placement.k, written)
     if written * ratio >= LIVE_SHARE_MAX * (freed + deferred):
@@ -238,6 +238,23 @@ def plan_run_merge(
 def plan_survey(chunk: ChunkId, placement: Placement) -> ReclaimPlan:
     """Return the pass that a volume offers when it knows no victim. It costs more than any useful move."""
     return ReclaimPlan(1.0, ReclaimStep.SURVEY, (chunk,), placement, placement, 0)
+
+
+def plan_wait(chunk: ChunkId, placement: Placement) -> ReclaimPlan:
+    """Return the pass that keeps writes waiting for a view. Every other pass goes first."""
+    return ReclaimPlan(2.0, ReclaimStep.WAIT, (chunk,), placement, placement, 0)
+
+
+class ViewWait:
+    """Whether writes wait for the views that keep garbage. They do not wait for a listing that advances."""
+
+    def __init__(self) -> None:
+        self._since = math.inf
+
+    def observe(self, renewed_at: float | None, now: float) -> bool:
+        """Return True if writes wait, given the oldest renewal among those views."""
+        self._since = math.inf if renewed_at is None else min(self._since, now)
+        return renewed_at is not None and (renewed_at <= self._since or now - renewed_at > TIMERS.slowed)
 
 
 def find_missing_room(state: SpaceState, written_bytes: int) -> int:

@@ -8,7 +8,8 @@ Conditions are evaluated when a record is applied, so the journal orders concurr
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
+from contextlib import contextmanager
 from typing import assert_never, cast
 
 import msgspec
@@ -55,6 +56,7 @@ from blockstore.codec.files.journal_record import (
     SnapshotCreateRecord,
     SnapshotDeleteRecord,
     SnapshotHoldRecord,
+    UnanchoredRecord,
     VersionsRecord,
     next_sequence,
 )
@@ -104,6 +106,7 @@ from blockstore.errors import (
     no_object,
 )
 from blockstore.ids import ChunkId, RequestId, VolumeId
+from blockstore.runtime.cycles import weak_callback
 from blockstore.volume.chunks.table import EVERY_CHUNK, ChunkEntry, ChunkTable
 from blockstore.volume.journal.audit_outbox import OutboxEntry, build_entry
 from blockstore.volume.journal.join import join_versions
@@ -115,6 +118,7 @@ from blockstore.volume.journal.roles import check_transfer, choose_sequence, fin
 from blockstore.volume.journal.segments import SegmentTracker
 from blockstore.volume.journal.sessions import SessionTable
 from blockstore.volume.journal.snapshot_notes import find_withdrawals, revise, with_hold
+from blockstore.volume.journal.views import ANONYMOUS, ListingViews
 from blockstore.volume.lsm.sorted_run import SortedRun
 from blockstore.volume.lsm.versioned_map import (
     FreedVersions,
@@ -132,9 +136,6 @@ from blockstore.volume.versions.changes import (
 )
 from blockstore.volume.versions.locks import check_not_deleting, next_setting, protect_mirrored
 
-VIEWS_MAX = 64
-"""Limit for concurrent multi-page listings that each keep a consistent view."""
-
 ANCHORS_MAX = 1_000
 """Limit for dependent clones, because every checkpoint head lists their anchors."""
 
@@ -148,6 +149,9 @@ _AUDITED = frozenset(AUDITED_TYPES.values())
 
 CHANGES = (PutRecord, DeleteRecord, BatchRecord, ChangeRecord, JoinRecord, RestoreRecord, VersionsRecord)
 """The record types that modify keys."""
+
+OnCopied = Callable[[bytes, Sequence[Extent]], None]
+"""Gets a key and the existing extents to which its new version refers."""
 
 
 class VolumeState:
@@ -167,7 +171,8 @@ class VolumeState:
         """Number of foreign extents that have gained a reference through a restore, copy or join."""
         self._retained: frozenset[int] = frozenset()  # Sequences of the snapshots.
         self._being_cloned: frozenset[int] = frozenset()  # Sequences of snapshots being cloned.
-        self._views: dict[int, float] = {}  # Expiry time of each listing's sequence.
+        self.views = ListingViews(weak_callback(self._on_views_changed))
+        self.copy_watchers: list[OnCopied] = []
         self.history_to_purge = False  # Whether versions may remain that no snapshot or view needs.
         self.audit_outbox: list[OutboxEntry] = []
         self.settings: Mapping[str, bytes] = {}
@@ -183,70 +188,46 @@ class VolumeState:
         self.hidden_bytes = 0
         """An estimate of the overridden bytes that snapshots keep, although none of them reads these."""
         self.dead_index_bytes = 0
-        self.distinct_bytes: Mapping[ChunkId, int] = {}
-        """Bounds for the chunks in which several versions of a key share a value (`index_survey.py`)."""
+        self.clone_bytes: Mapping[ChunkId, int] = {}
+        """Bounds for what clones would copy out of anchored chunks that have garbage (`anchors.py`)."""
         self.lacks_merge_permit = False  # As of the last survey of a device's spans.
 
     # --- reading
 
     def retained_sequences(self) -> list[int]:
         """Return the past sequences that must stay readable, in ascending order."""
-        return sorted(self._retained.union(self._views, self._being_cloned))
+        return sorted(self._retained.union(self.views.by_sequence, self._being_cloned))
 
     def snapshot_sequences(self) -> list[int]:
         return sorted(self._retained)
 
-    def find_distinct_bytes(self, chunk: ChunkId, entry: ChunkEntry) -> int:
-        """Return an estimate of what emptying the chunk would write."""
-        return min(entry.live_bytes, self.distinct_bytes.get(chunk, entry.live_bytes))
+    @property
+    def is_being_cloned(self) -> bool:
+        """Whether an anchor is open, so that a clone may exist which the control plane does not list yet."""
+        return bool(self._being_cloned)
 
-    def count_distinct_bytes(self) -> int:
-        repeated = (
-            entry.live_bytes - self.find_distinct_bytes(chunk, entry)
-            for chunk in self.distinct_bytes
-            if (entry := self.chunks.find(chunk)) is not None
-        )
-        return self.chunks.totals()["live_bytes"] - sum(repeated)
+    @contextmanager
+    def watch_copies(self, on_copied: OnCopied) -> Generator[None]:
+        """Report the references that records copy, which a scan of the index might otherwise miss."""
+        self.copy_watchers.append(on_copied)
+        try:
+            yield
+        finally:
+            self.copy_watchers.remove(on_copied)
 
     def retains(self, at: int) -> bool:
         """Return True if sequence `at` is readable: the current state (0), a snapshot, view or transfer."""
-        return at == 0 or at in self._retained or at in self._views or at == self.role.until
+        return at == 0 or at in self._retained or at in self.views.by_sequence or at == self.role.until
 
-    # --- views, which keep multi-page listings consistent. They exist only in the owner's memory, so replay
-    # does not restore them.
-
-    def open_view(self, until: float) -> int:
-        """Keep the current state readable until the deadline, and return its sequence.
-
-        At `VIEWS_MAX` views, the one that expires first is closed.
-        """
+    def open_view(self, until: float, reader: int = ANONYMOUS) -> int:
+        """Keep the current state readable for the reader until the deadline, and return its sequence."""
         at = self.role.published or self.sequence
-        if at not in self._views and len(self._views) == VIEWS_MAX:
-            self._end_view(min(self._views, key=self._views.__getitem__))
-        self._views[at] = until
-        self._note_snapshots()
+        self.views.open(at, reader, until, self.map.superseded_bytes)
         return at
 
-    def extend_view(self, at: int, until: float) -> None:
-        """Extend the view at sequence `at`, if it exists."""
-        if at in self._views:
-            self._views[at] = until
-
-    @property
-    def has_views(self) -> bool:
-        """Whether any view is open."""
-        return bool(self._views)
-
-    def expire_views(self, now: float) -> None:
-        """Close the expired views."""
-        for at in [at for at, until in self._views.items() if until <= now]:
-            self._end_view(at)
-
-    def _end_view(self, at: int) -> None:
-        """Release the read view at sequence `at` so that its history can be purged."""
-        del self._views[at]
+    def _on_views_changed(self, has_ended: bool) -> None:
         self._note_snapshots()
-        self.history_to_purge = True
+        self.history_to_purge |= has_ended
 
     # --- changing
 
@@ -263,6 +244,8 @@ class VolumeState:
                 result = self._apply_request(record, sequence, chunk, value_offset)
             except BlockStoreError as error:
                 result = Failed.of(error)
+            if self.chunks.recent_copies:
+                self.chunks.recent_copies.clear()
             if type(record) in _AUDITED and not isinstance(result, Failed):
                 audited = cast("AuditedRecord", record)
                 if not isinstance(record, RoleRecord) or self.role != role:
@@ -280,6 +263,9 @@ class VolumeState:
         elif isinstance(record, AnchorReleasedRecord):
             self.anchors.pop(record.anchor, None)
             self._note_anchors()
+        elif isinstance(record, UnanchoredRecord):
+            for released in record.chunks:
+                self.chunks.unanchor(released, record.opened)
         elif isinstance(record, PlacedRecord):
             for fragment in record.fragments:
                 self.chunks.set_fragment_disk(*fragment)
@@ -507,8 +493,9 @@ class VolumeState:
             }
             sizes = ((key, _size_of(version)) for key, version in versions if key not in rolled_back)
             self.check_quota(sizes)
-        for key, version in versions:  # Add references before freeing any, because keys may swap values.
-            self._add_references(key, version)
+        # Add references before freeing any, because keys may swap values.
+        for mutation, (key, version) in zip(record.mutations, versions, strict=True):
+            self._add_references(key, version, is_new=not mutation.source)
         for mutation, (key, version) in zip(record.mutations, versions, strict=True):
             source = mutation.source if mutation.meta is None else b""
             self._store(key, version, is_restore=bool(mutation.at), source=source)
@@ -589,11 +576,18 @@ class VolumeState:
             if not key.startswith(SEGMENTS):  # The same pass drops the children of a segment.
                 self.segments.on_freed(version)
 
-    def _add_references(self, key: bytes, version: StoredVersion) -> None:
-        """Count the chunks or segments that a new version of `key` refers to as used."""
+    def _add_references(self, key: bytes, version: StoredVersion, *, is_new: bool = False) -> None:
+        """Count the chunks or segments that a new version of `key` refers to as used.
+
+        Unless its data `is_new`, another version refers to the same extents.
+        """
         self.segments.on_stored(key, version)
-        if not is_segmented(version.extents):
+        if is_new:
             self.chunks.add_live(version.extents)
+        elif version.extents and not is_segmented(version.extents):
+            self.chunks.add_copies(version.extents)
+            for on_copied in self.copy_watchers:
+                on_copied(key, version.extents)
 
     def _count_foreign(self, extents: Sequence[Extent]) -> None:
         """Add the extents in other volumes' chunks to `n_foreign_restored`."""
@@ -621,13 +615,24 @@ class VolumeState:
 
     def _move(self, record: MovedRecord) -> None:
         """Point relocated versions to their new extents and free the old ones."""
+        existing, referenced = frozenset(record.existing), set[Extent]()
         for key, sequence, extents in record.moves:
             if any(self.chunks.find(extent.chunk) is None for extent in extents):
                 continue  # Another move has emptied a chunk in which extents were to stay.
             previous = self.map.move(key, sequence, extents)
-            if previous is not None:
-                self.chunks.add_live(extents)
-                self.chunks.free(previous.extents)
+            if previous is None:
+                continue
+            staying = frozenset(previous.extents).intersection(extents)
+            for extent in extents:
+                if extent in staying or extent in referenced:
+                    self.chunks.add_copies((extent,))
+                elif extent in existing:
+                    self.chunks.add_copies((extent,), is_certain=False)
+                else:
+                    self.chunks.add_live((extent,))
+                referenced.add(extent)
+            self.chunks.free(extent for extent in previous.extents if extent.chunk.volume == self.volume)
+        self.chunks.recent_copies.clear()
 
     def _merge(self, record: MergedRecord, sequence: int) -> None:
         current = {key: version.sequence for key in keys_of(record) if (version := self.map.find(key))}
@@ -799,7 +804,7 @@ class VolumeState:
             self.chunks.mark_claimed(mutation.extents)
         check_transfer(self.role, record.until)
         versions: list[tuple[bytes, StoredVersion]] = []
-        stamps = self._find_stamps(record)
+        stamps, written = self._find_stamps(record), set[tuple[Extent, ...]]()
         for mutation, source_sequence, stamp in zip(record.mutations, record.sequences, stamps, strict=True):
             self._check_expected(mutation.key, mutation.expected)
             current = self.map.find(mutation.key)
@@ -807,6 +812,8 @@ class VolumeState:
                 continue
             sequence = choose_sequence(self.role, source_sequence)
             version, value_offset = self._outcome(mutation, sequence, chunk, value_offset)
+            if not mutation.source:
+                written.add(version.extents)
             # Packing identifies a version by its key and sequence, so a stored one is never rewritten.
             if current is None or current.sequence != sequence or version.meta is None:
                 versions.append((mutation.key, msgspec.structs.replace(version, stamp=stamp)))
@@ -815,7 +822,7 @@ class VolumeState:
         if is_locked and isinstance(record, MirroredVersionsRecord):
             versions = protect_mirrored(self.map, versions, record.now)
         for key, version in versions:
-            self._add_references(key, version)
+            self._add_references(key, version, is_new=version.extents in written)
         for key, version in versions:
             self._free_versions(self.map.put(key, version, self.newest_seen))
         return WriteResponse(record.until)
@@ -853,6 +860,7 @@ class VolumeState:
             ),
             default=-1,
         )
+        self.clone_bytes = {}
         self._note_snapshots()
         self.history_to_purge = True
 
@@ -879,7 +887,7 @@ class VolumeState:
         self._retained = frozenset(snapshot.sequence for snapshot in self.snapshots.values())
         if self.role.published:
             self._retained |= {self.role.published}
-        self.newest_seen = max(self._retained.union(self._views, self._being_cloned), default=0)
+        self.newest_seen = max(self._retained.union(self.views.by_sequence, self._being_cloned), default=0)
 
     def purge_some(self, start: bytes, n_keys: int) -> bytes:
         """Purge up to `n_keys` keys from `start`, and return the next start key, or b"" at the end.
@@ -975,6 +983,7 @@ _KeylessRecord = (
     | SnapshotCreateRecord
     | SnapshotDeleteRecord
     | SnapshotHoldRecord
+    | UnanchoredRecord
 )
 
 

@@ -114,6 +114,7 @@ class VersionedMap:
         self.cache = BlockCache() if cache is None else cache
         self.n_live = 0  # Keys in the current state, excluding hidden ones.
         self.n_deleted_passed = 0  # Deleted keys that listings have passed since all runs were merged.
+        self.superseded_bytes = 0  # The total size of the replaced versions that were kept as history.
         self.usage = UsageCounter()
         self._recent = Memtable()
         self._frozen: Memtable | None = None  # The memtable that is being written as a run.
@@ -420,22 +421,20 @@ class VersionedMap:
 
     def references_to(
         self, chunks: Collection[ChunkId], start: bytes, n_keys: int
-    ) -> tuple[list[tuple[bytes, set[ChunkId]]], bytes]:
-        """Return the keys that may have data in `chunks`, each with those chunks, and the next start key.
+    ) -> tuple[list[tuple[bytes, list[Extent]]], bytes]:
+        """Return the keys that may have data in `chunks`, each with those extents, and the next start key.
 
         The scanned runs may hold outdated states, which `versions_of` ignores. May raise `BlocksMissing`.
         """
         runs = [run for run in self._runs if not run.chunks.isdisjoint(chunks)]
-        references: list[tuple[bytes, set[ChunkId]]] = []
+        references: list[tuple[bytes, list[Extent]]] = []
         n_seen = 0
         for key, state in self._scan(start, runs):
             if n_seen >= n_keys:
                 return references, key
             n_seen += _weight_of(state)
             versions = () if state is None else _versions(state)
-            if used := {
-                part.chunk for version in versions for part in version.extents if part.chunk in chunks
-            }:
+            if used := [part for version in versions for part in version.extents if part.chunk in chunks]:
                 references.append((key, used))
         return references, b""
 
@@ -524,6 +523,7 @@ class VersionedMap:
             self.n_live -= is_counted and previous.meta is not None
             if previous.sequence <= newest_snapshot:
                 older = (encoded_previous, *older)
+                self.superseded_bytes += previous.size
             elif previous.meta is not None:
                 freed.append(previous)
         self._set(key, GONE if version.meta is None and not older else (encode_version(version), older))

@@ -77,12 +77,14 @@ class CloneCompactor:
         stored_bytes = self._table.totals()["stored_bytes"]
         stored_bytes += sum(entry.data_bytes for _, entry in self._table.open_chunks())
         if state.map.usage.is_known and not self._table.foreign:
-            stored_bytes -= min(state.map.usage.n_bytes, state.count_distinct_bytes())
+            stored_bytes -= min(
+                state.map.usage.n_bytes, self._table.count_live_bytes() - self._table.count_doubtful_bytes()
+            )
         if all(stored_bytes <= limit for limit in limits.values()):
             return
         try:
             await self._maintenance.clean_up_once()
-            await self._maintenance.index.survey()
+            await self._maintenance.repeats.survey()
             for _ in range(ROUNDS_MAX):
                 victims = await self._find_victims()
                 if not _exceeds(_sum_gains(victims), limits):
@@ -107,7 +109,7 @@ class CloneCompactor:
         victims: dict[Placement, list[Victim]] = {}
 
         def add(chunks: list[ChunkId]) -> None:
-            for source, more in self._reclaimer.find_victims(chunks).items():
+            for source, more in self._reclaimer.find_victims(chunks, with_anchored=False).items():
                 victims.setdefault(source, []).extend(more)
 
         await run_sliced(for_each_slice(self._table.walk(), add))

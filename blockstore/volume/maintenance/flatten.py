@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import aclosing
 
 import trio
 
@@ -36,6 +37,7 @@ from blockstore.volume.chunks.flatten_admission import count_missing_bytes, has_
 from blockstore.volume.journal.checkpoint_driver import Checkpointer
 from blockstore.volume.journal.control_record import wait_for_catch_up
 from blockstore.volume.journal.owner_context import OwnerContext
+from blockstore.volume.maintenance.census_driver import CensusTaker
 from blockstore.volume.maintenance.packing_driver import ValuePacker
 
 log = logging.getLogger("blockstore.volume")
@@ -59,6 +61,7 @@ class CloneFlattener:
         checkpointer: Checkpointer,
         new_packer: Callable[[Callable[[], bool]], ValuePacker],
         wait_for_space: Callable[[int], Awaitable[None]],
+        census: CensusTaker,
     ) -> None:
         """Create the task. `new_packer` builds a packer that continues while the given predicate is true."""
         self._services, self._control_record, self._core = tenure.services, tenure.control_record, tenure.core
@@ -66,6 +69,8 @@ class CloneFlattener:
         self._packer = new_packer(weak_callback(self._should_continue))
         self._packer.wait_for_space = wait_for_space
         self._volume, self._state = tenure.state.volume, tenure.state
+        self._census = census
+        self._unshared_at: int | None = None  # `n_foreign_restored` when no extent had two references.
         self._waits_for = ""
         self._shared_bytes, self._measured_at = 0, float("-inf")
         self._measured_sequence, self._scan_seconds = 0, 0.0
@@ -138,8 +143,12 @@ class CloneFlattener:
         now, has_changed = clock.now(), sequence != self._measured_sequence
         pause = MEASURE_PAUSE_FACTOR * self._scan_seconds if has_changed else MEASURE_SECONDS
         if self._waits_for != "room" or now - self._measured_at > pause:
-            foreign = await self._foreign_chunks()
-            self._shared_bytes, self._measured_at = await self._packer.live_bytes(foreign), now
+            n_bytes, self._unshared_at = 0, self._state.n_foreign_restored
+            async with aclosing(self._census.count(await self._foreign_chunks())) as parts:
+                async for _, census in parts:
+                    n_bytes += census.referenced_bytes.total() - census.repeated_bytes.total()
+                    self._unshared_at = None if census.repeated_bytes else self._unshared_at
+            self._shared_bytes, self._measured_at = n_bytes, now
             self._measured_sequence, self._scan_seconds = sequence, clock.now() - now
 
     async def _foreign_chunks(self) -> ChunkSet:
@@ -183,7 +192,7 @@ class CloneFlattener:
         chunks = self._state.chunks
         if chunks.foreign:
             foreign = await self._foreign_chunks()
-            await self._packer.empty(foreign)
+            await self._packer.empty(foreign, may_share=self._unshared_at != self._state.n_foreign_restored)
             n_restored = self._state.n_foreign_restored
             if not await self._packer.is_empty(foreign) or n_restored != self._state.n_foreign_restored:
                 return False

@@ -19,7 +19,6 @@ from blockstore.codec.messages import Placement
 from blockstore.config import CHUNK_BYTES_MAX
 from blockstore.errors import BlockStoreError
 from blockstore.ids import ChunkId
-from blockstore.models.span_advice import SpanAdvice
 from blockstore.placement.reclaim_timers import TIMERS
 from blockstore.volume.chunks.victims import GAIN_SHARE_MIN
 from blockstore.volume.journal.block_fetcher import with_blocks
@@ -27,12 +26,11 @@ from blockstore.volume.journal.checkpoint_driver import Checkpointer
 from blockstore.volume.journal.owner_context import OwnerContext
 from blockstore.volume.maintenance.index_survey import IndexSurvey
 from blockstore.volume.maintenance.packing_driver import KEYS_PER_REQUEST
-from blockstore.volume.maintenance.span_advisor import SpanAdvisor
 
 log = logging.getLogger("blockstore.volume")
 
-URGENT_CHANGES, ROUTINE_CHANGES = 1 / 64, 1 / 8
-"""The fraction of the keys that must change between two surveys, before a refusal and otherwise."""
+CHANGED_SHARE_MIN = 1 / 64
+"""The fraction of the keys that must change between two surveys."""
 FAILURES_MAX = 4
 
 
@@ -67,7 +65,7 @@ class IndexReclaimer:
         n_keys = self._checkpointer.n_written_keys + self._state.map.n_changed
         return n_keys, self._context.core.journal.written_records, self._state.changed
 
-    def _has_changed(self, share: float) -> bool:
+    def _has_changed(self) -> bool:
         if self._services.clock.now() < self._paused_until:
             return False
         if self._basis is None:
@@ -77,22 +75,12 @@ class IndexReclaimer:
             now - then for now, then in zip(self._find_basis(), self._basis, strict=True)
         )
         n_stored = keys.n_changed + sum(run.info.n_keys for run in keys.runs)
-        return max(n_keys, n_records if changed else 0) > share * n_stored
+        return max(n_keys, n_records if changed else 0) > CHANGED_SHARE_MIN * n_stored
 
     @property
     def may_hide_garbage(self) -> bool:
         """Whether a new survey could find something to reclaim."""
-        return self._has_changed(URGENT_CHANGES) and (
-            self._state.newest_seen > 0 or self._count_run_bytes() >= GAIN_SHARE_MIN * CHUNK_BYTES_MAX
-        )
-
-    async def run(self, advisor: SpanAdvisor) -> None:
-        """Keep the figures of a tree current while its advice depends on them, until canceled."""
-        while True:
-            await trio.sleep(TIMERS.idle_exchange)
-            is_needed = advisor.advise() is not SpanAdvice.USUAL and self._state.snapshots
-            if is_needed and self._has_changed(ROUTINE_CHANGES):
-                await self.survey()
+        return self._has_changed() and self._count_run_bytes() >= GAIN_SHARE_MIN * CHUNK_BYTES_MAX
 
     async def survey(self) -> None:
         """Scan the keys, unless a concurrent scan makes that unnecessary."""
@@ -114,10 +102,7 @@ class IndexReclaimer:
     async def _scan(self) -> None:
         services, state, checkpointer = self._services, self._state, self._checkpointer
         basis, written_bytes = self._find_basis(), checkpointer.written_bytes
-        growing, first_sequence = {chunk for chunk, _ in state.chunks.open_chunks()}, state.sequence
-        survey = IndexSurvey(
-            keeps_deletions=checkpointer.n_foreign_runs > 0, has_history=state.newest_seen > 0
-        )
+        survey = IndexSurvey(keeps_deletions=checkpointer.n_foreign_runs > 0)
         start = b""
         while True:
             scan = partial(state.map.states_from, start, KEYS_PER_REQUEST)
@@ -127,11 +112,6 @@ class IndexReclaimer:
             if not start:
                 break
             await trio.lowlevel.checkpoint()
-        state.distinct_bytes = {
-            chunk: n_bytes
-            for chunk, n_bytes in survey.find_distinct_bytes().items()
-            if chunk not in growing and (entry := state.chunks.find(chunk)) and entry.opened <= first_sequence
-        }
         self._basis, self._merged_bytes = basis, survey.merged_bytes - written_bytes
         state.dead_index_bytes = max(
             0, self._count_run_bytes() - survey.merged_bytes - checkpointer.head_bytes

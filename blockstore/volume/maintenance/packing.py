@@ -15,6 +15,8 @@ node.
 For a value larger than one append, only the affected extents move. The small last part of a multipart upload
 is in the journal and must not cause gigabytes to be copied.
 
+An extent is written once, however many versions refer to it. `reference_groups.py` brings those together.
+
 A move changes only the location of a version, so it needs no condition: if the version was replaced, the move
 has no effect. After a crash before the move record is durable, the new bytes are garbage; after it, the old
 ones are. Reads verify checksums, so a move never gives corrupt data a valid checksum.
@@ -24,7 +26,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import groupby, pairwise
+from itertools import pairwise
 
 import msgspec
 
@@ -47,7 +49,7 @@ GAIN_BYTES_MIN = 16 * MiB
 """Minimum reclaimable bytes in mostly dead chunks that justify a pass over the keys."""
 PINNED_BYTES_MIN = 8 * MiB
 """Minimum garbage for which an idle owner stops using one of its own chunks."""
-MOVES_PER_RECORD = 500
+MOVES_PER_RECORD, EXTENTS_PER_RECORD = 500, 24_000
 JOINED_READ_BYTES_MAX = 256 * KiB
 TIGHT_GROWTH_MAX = 33 / 32
 """Limit for the size of a shared stripe relative to separate ones, when disks are short of space."""
@@ -58,15 +60,15 @@ ChunkSelection = Sequence[tuple[ChunkId, ChunkEntry]]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PackItem:
-    """A value to move, with all versions of the key that share its extents as a result of restores."""
+    """A value to move, with the key and sequence of every version that has the same extents."""
 
     key: bytes
     version: StoredVersion
-    sequences: tuple[int, ...]
+    references: tuple[tuple[bytes, int], ...]
 
     def moves(self, extents: tuple[Extent, ...]) -> Iterator[ValueMove]:
         """Return the moves that point each of the item's versions to `extents`."""
-        return ((self.key, sequence, extents) for sequence in self.sequences)
+        return ((key, sequence, extents) for key, sequence in self.references)
 
 
 class PackedStripe(msgspec.Struct, frozen=True):
@@ -108,7 +110,7 @@ def choose_chunks(
     Chunks of another policy always justify a pass, and so does `is_due`. The result has at most `bytes_max`
     live bytes, unless it is a single chunk.
     """
-    journal_bytes = sum(entry.live_bytes for _, entry in candidates if entry.purpose == JOURNAL)
+    journal_bytes = sum(entry.distinct_bytes for _, entry in candidates if entry.purpose == JOURNAL)
     gain = _reclaimable_bytes(candidates)
     is_below_threshold = journal_bytes < RETIRED_JOURNAL_BYTES_MIN and gain < GAIN_BYTES_MIN
     if is_below_threshold and not is_due and all(entry.matches_policy(policy) for _, entry in candidates):
@@ -116,7 +118,7 @@ def choose_chunks(
     chosen: list[tuple[ChunkId, ChunkEntry]] = []
     n_bytes = 0
     for chunk, entry in candidates:
-        n_bytes += entry.live_bytes
+        n_bytes += entry.distinct_bytes
         if chosen and n_bytes > bytes_max:
             break
         chosen.append((chunk, entry))
@@ -131,13 +133,13 @@ def _reclaimable_bytes(candidates: ChunkSelection) -> int:
     """
     if len(candidates) == 1 and _may_be_one_padded_stripe(candidates[0][1]):
         return 0
-    return sum(entry.stored_bytes - entry.live_bytes for _, entry in candidates)
+    return sum(entry.stored_bytes - entry.distinct_bytes for _, entry in candidates)
 
 
 def _may_be_one_padded_stripe(entry: ChunkEntry) -> bool:
     """Return True if a packed chunk is no longer than one stripe with all its live values in one shard."""
     k = entry.placement.k
-    stripe_bytes_max = min(k * entry.live_bytes, piece_bytes_max(k))
+    stripe_bytes_max = min(k * entry.distinct_bytes, piece_bytes_max(k))
     return entry.purpose == PACKED and entry.length <= unit_of(stripe_bytes_max, k)
 
 
@@ -148,19 +150,18 @@ def pins_garbage(entry: ChunkEntry | None, written_bytes: int = 0) -> bool:
     """
     if entry is None:
         return False
-    return max(entry.data_bytes, written_bytes) - entry.live_bytes >= max(
-        PINNED_BYTES_MIN, entry.live_bytes + 1
+    return max(entry.data_bytes, written_bytes) - entry.distinct_bytes >= max(
+        PINNED_BYTES_MIN, entry.distinct_bytes + 1
     )
 
 
 def items_of(key_versions: Iterable[tuple[bytes, StoredVersion]]) -> Iterator[PackItem]:
     """Group versions, which must be in key order, into one item per stored value."""
-    for key, group in groupby(key_versions, lambda pair: pair[0]):
-        by_extents: dict[tuple[Extent, ...], list[StoredVersion]] = {}
-        for _, version in group:
-            by_extents.setdefault(version.extents, []).append(version)
-        for versions in by_extents.values():
-            yield PackItem(key, versions[0], tuple(version.sequence for version in versions))
+    by_extents: dict[tuple[Extent, ...], list[tuple[bytes, StoredVersion]]] = {}
+    for pair in key_versions:
+        by_extents.setdefault(pair[1].extents, []).append(pair)
+    for pairs in by_extents.values():
+        yield PackItem(*pairs[0], tuple([(key, version.sequence) for key, version in pairs]))
 
 
 def plan_stripes(
@@ -215,10 +216,18 @@ def _is_followed_by(first: Extent, second: Extent) -> bool:
     )
 
 
-def records_of(moves: Sequence[ValueMove]) -> Iterator[MovedRecord]:
-    """Yield the moves as journal records of at most `MOVES_PER_RECORD` each."""
-    for start in range(0, len(moves), MOVES_PER_RECORD):
-        yield MovedRecord(tuple(moves[start : start + MOVES_PER_RECORD]))
+def records_of(moves: Sequence[ValueMove], existing: Iterable[Extent] = ()) -> Iterator[MovedRecord]:
+    """Yield the moves as journal records of limited size. Earlier moves have named the `existing` extents."""
+    named, start = set(existing), 0
+    while start < len(moves):
+        end, extents = start, list[Extent]()
+        while end < min(len(moves), start + MOVES_PER_RECORD) and len(extents) < EXTENTS_PER_RECORD:
+            extents += moves[end][2]
+            end += 1
+        repeated = dict.fromkeys(extent for extent in extents if extent in named)
+        yield MovedRecord(tuple(moves[start:end]), tuple(repeated))
+        named.update(extents)
+        start = end
 
 
 def _fill(items: Sequence[PackItem], k: int, unit: int) -> tuple[int, ...]:

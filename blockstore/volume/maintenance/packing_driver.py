@@ -7,6 +7,7 @@ after each stripe for as long as the stripe took.
 from __future__ import annotations
 
 import logging
+from bisect import bisect_left
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
@@ -36,6 +37,7 @@ from blockstore.volume.maintenance.packing import (
     plan_stripes,
     records_of,
 )
+from blockstore.volume.maintenance.reference_groups import ReferenceGroups
 from blockstore.volume.memory.chunk_keys import ChunkKeyCollector
 
 log = logging.getLogger("blockstore.volume")
@@ -52,6 +54,8 @@ READS_MAX = 128
 
 BeforeMove = Callable[["ValuePacker", Sequence[bytes], Collection[ChunkId]], Awaitable[None]]
 """Gets the keys that are about to leave the chunks, and may replace their values instead."""
+ScanStep = tuple[list[tuple[bytes, list[Extent]]], bytes]
+"""Keys with their extents, and the start of the next step, which is empty at the end."""
 
 
 class ValuePacker:
@@ -86,6 +90,7 @@ class ValuePacker:
         self._commit, self._is_quiet, self._cache = tenure.commit, tenure.is_quiet, tenure.cache
         self.should_continue = may_go_on
         self._written: set[ChunkId] = set()
+        self._forwarded: dict[Extent, tuple[Extent, ...]] = {}  # Where the current batch has put each extent.
         self.open_bytes: dict[ChunkId, int] = {}
         """The bytes written to each chunk that was open at the last write."""
 
@@ -107,21 +112,30 @@ class ValuePacker:
         """Stop writing to the open chunks, and return their lengths. No pass may be in progress."""
         return self._writer.finish()
 
-    async def empty(self, chunks: Collection[ChunkId], upcoming: Sequence[ChunkId] = ()) -> int:
+    async def empty(
+        self, chunks: Collection[ChunkId], upcoming: Sequence[ChunkId] = (), *, may_share: bool = True
+    ) -> int:
         """Move the live values out of the chunks, and return the number of values moved.
 
-        A scan of the index also notes the keys of the `upcoming` chunks, whose passes then need none.
+        A scan of the index also notes the keys of the `upcoming` chunks, whose passes then need none. The
+        chunks are either all foreign or all the volume's own. `may_share` tells whether an extent of a
+        foreign chunk may have several references, which the table knows only for the others.
         """
         began, moved_before = self._services.clock.now(), self.moved_values
         self.pass_bytes = 0
-        keys = self._services.memory.chunk_keys.take(chunks)
+        memory, keys = self._services.memory, None
+        if all(chunk.volume == self._state.volume for chunk in chunks):
+            keys, may_share = memory.chunk_keys.take(chunks), any(map(self._may_share, chunks))
+        groups = ReferenceGroups(chunks, memory.budget.shares.chunk_keys, may_share=may_share)
         try:
-            if keys is not None:
-                await self._move_keys(keys, chunks)
-            if keys is None or (self.should_continue() and self.has_live_bytes(chunks)):
-                await self._move_scanned(chunks, upcoming)
+            with self._state.watch_copies(groups.on_copied):
+                if keys is not None:
+                    await self._move_found(partial(self._look_up, keys, chunks), groups, chunks)
+                if keys is None or (self.should_continue() and self.has_live_bytes(chunks)):
+                    await self._move_scanned(groups, chunks, upcoming)
         finally:
             self._written.clear()  # The journal retains the chunks of a move that is still in flight.
+            self._forwarded.clear()
         n_moved = self.moved_values - moved_before
         log.info(
             "packed volume=%d chunks=%d values=%d seconds=%.3f",
@@ -134,45 +148,84 @@ class ValuePacker:
             entry is not None and entry.live_bytes > 0 for entry in map(self._state.chunks.find, chunks)
         )
 
-    async def _move_scanned(self, chunks: Collection[ChunkId], upcoming: Sequence[ChunkId]) -> None:
-        """Scan the index, and move the values in `chunks` as they are found."""
+    def _may_share(self, chunk: ChunkId) -> bool:
+        return (entry := self._state.chunks.find(chunk)) is not None and entry.repeated_max > 0
+
+    async def _look_up(self, keys: Sequence[bytes], chunks: Collection[ChunkId], start: bytes) -> ScanStep:
+        """Take a step through the sorted keys instead of the index."""
+        at = bisect_left(keys, start)
+        versions = await self._read_versions(keys[at : at + READS_MAX], chunks)
+        references = [(key, list(version.extents)) for key, version in versions]
+        return references, keys[at + READS_MAX] if at + READS_MAX < len(keys) else b""
+
+    async def _move_scanned(
+        self, groups: ReferenceGroups, chunks: Collection[ChunkId], upcoming: Sequence[ChunkId]
+    ) -> None:
+        """Scan the index, and move the values in `chunks`."""
         memory = self._services.memory
         later = (chunk for chunk in upcoming if chunk not in chunks)
         collector = ChunkKeyCollector(later, memory.budget.shares.chunk_keys)
         sought = frozenset((*chunks, *upcoming)) if upcoming else chunks
-        start, keys = b"", list[bytes]()
-        while True:
-            scan = partial(self._state.map.references_to, sought, start, KEYS_PER_REQUEST)
-            references, start = await self._read_index(scan)
-            for key, used in references:
-                collector.add(key, used)
-                if any(chunk in chunks for chunk in used):
-                    keys.append(key)
-            if not start:
-                memory.chunk_keys.keep(collector)
-            if not start or len(keys) >= ITEMS_MAX:
-                await self._move_keys(keys, chunks)
-                if not start or not self.should_continue():
-                    return
-                keys = []
 
-    async def _move_keys(self, keys: Sequence[bytes], chunks: Collection[ChunkId]) -> None:
-        """Move the values that the sorted keys have in `chunks` now."""
-        if self._before_move is not None:
-            await self._before_move(self, keys, chunks)
-        items: list[PackItem] = []
-        for at in range(0, len(keys), READS_MAX):
-            items += items_of(
-                await self._read_index(
-                    partial(self._state.map.versions_of, keys[at : at + READS_MAX], chunks)
-                )
-            )
-            if len(items) >= ITEMS_MAX <= len(keys) - at:
-                await self._move(items, chunks)
+        async def scan(start: bytes) -> ScanStep:
+            query = partial(self._state.map.references_to, sought, start, KEYS_PER_REQUEST)
+            references, rest = await self._read_index(query)
+            for key, extents in references if collector.keys else ():
+                collector.add(key, extents)
+            if not rest:
+                memory.chunk_keys.keep(collector)
+                collector.keys.clear()
+            return references, rest
+
+        with self._state.watch_copies(collector.add):
+            await self._move_found(scan, groups, chunks)
+
+    async def _move_found(
+        self,
+        scan: Callable[[bytes], Awaitable[ScanStep]],
+        groups: ReferenceGroups,
+        chunks: Collection[ChunkId],
+    ) -> None:
+        """Collect keys and move their values in turns. With copies, each turn scans to the end."""
+        start = b""
+        while True:
+            groups.begin_scan()
+            rest = start
+            while True:
+                references, rest = await scan(rest)
+                for key, extents in references:
+                    groups.add(key, (extent for extent in extents if extent.chunk in chunks))
+                is_enough = len(groups) >= ITEMS_MAX or groups.resume_at is not None
+                if not rest or (is_enough and not groups.may_share):
+                    break
+            while groups:
+                await self._move_batch(groups, chunks)
                 if not self.should_continue():
                     return
-                items = []
-        await self._move(items, chunks)
+            # A later pass handles a key that does not fit even alone, so that this one always advances.
+            start = rest if groups.resume_at is None else max(groups.resume_at, start + b"\0")
+            if not start:
+                return
+
+    async def _move_batch(self, groups: ReferenceGroups, chunks: Collection[ChunkId]) -> None:
+        """Move the first groups, and then point all other references to their extents to the new ones."""
+        self._forwarded.clear()
+        batch = groups.take_next(ITEMS_MAX)
+        while batch.keys:
+            if self._before_move is not None:
+                await self._before_move(self, batch.keys, chunks)
+            versions: list[tuple[bytes, StoredVersion]] = []
+            for at in range(0, len(batch.keys), READS_MAX):
+                step = await self._read_versions(batch.keys[at : at + READS_MAX], chunks)
+                versions += (pair for pair in step if batch.covers(pair[1].extents))
+            await self._move(list(items_of(versions)), chunks)
+            batch = groups.take_remaining(self._forwarded, ITEMS_MAX)
+
+    async def _read_versions(
+        self, keys: Sequence[bytes], chunks: Collection[ChunkId]
+    ) -> list[tuple[bytes, StoredVersion]]:
+        """Return the versions that the keys have in `chunks` now."""
+        return await self._read_index(partial(self._state.map.versions_of, keys, chunks))
 
     async def _read_index(self, query: Callable[[], T]) -> T:
         """Let other tasks run, and then answer a query, fetching the index blocks that it needs."""
@@ -182,23 +235,24 @@ class ValuePacker:
 
     async def is_empty(self, chunks: Collection[ChunkId]) -> bool:
         """Return True if no version has data in the chunks."""
-        return not await self.live_bytes(chunks)
-
-    async def live_bytes(self, chunks: Collection[ChunkId]) -> int:
-        """Return the total size of the values that have data in the chunks."""
-        n_bytes, start = 0, b""
+        start = b""
         while True:
-            keys = self._state.map
-            scan = partial(keys.versions_in_chunks, chunks, start, KEYS_PER_REQUEST)
-            versions, start = await with_blocks(self._services.reader, self._services.clock, keys.cache, scan)
-            n_bytes += sum(item.version.size for item in items_of(versions))
-            if not start:
-                return n_bytes
-            await trio.lowlevel.checkpoint()
+            query = partial(self._state.map.versions_in_chunks, chunks, start, KEYS_PER_REQUEST)
+            versions, start = await self._read_index(query)
+            if versions or not start:
+                return not versions
 
     async def _move(self, items: Sequence[PackItem], chunks: Collection[ChunkId]) -> None:
         """Relocate the items in shared stripes or individually, pausing between moves."""
-        stripes, unshared = plan_stripes(items, self._k, is_tight=self._is_urgent)
+        repointed, unwritten = list[ValueMove](), list[PackItem]()
+        for item in items:
+            if all(extent in self._forwarded for extent in item.version.extents):
+                extents = tuple(new for old in item.version.extents for new in self._forwarded[old])
+                repointed += item.moves(extents)
+            else:
+                unwritten.append(item)
+        await self._commit_moves(repointed, {})
+        stripes, unshared = plan_stripes(unwritten, self._k, is_tight=self._is_urgent)
         moves = [
             *(partial(self._move_stripe, target) for target in stripes),
             *(
@@ -214,14 +268,14 @@ class ValuePacker:
             await self.throttle(began)
 
     def _unmoved_chunks(self, item: PackItem, emptied: Collection[ChunkId]) -> frozenset[ChunkId]:
-        """Return the chunks in which a large value keeps its extents.
+        """Return the chunks in which a value keeps its extents, because it is large or they may be shared.
 
         Foreign chunks are never included, because flattening requires that no move reintroduces them.
         """
-        if item.version.size <= APPEND_BYTES_MAX:
-            return frozenset()
+        is_large = item.version.size > APPEND_BYTES_MAX
         chunks = {extent.chunk for extent in item.version.extents if extent.chunk not in emptied}
-        return frozenset(chunk for chunk in chunks if chunk.volume == self._state.volume)
+        own = (chunk for chunk in chunks if chunk.volume == self._state.volume)
+        return frozenset(chunk for chunk in own if is_large or self._may_share(chunk))
 
     async def throttle(self, began: float) -> None:
         """Sleep for as long as the last step took, unless the volume is quiet."""
@@ -244,9 +298,10 @@ class ValuePacker:
 
     async def _write_stripe(self, stripe: PackedStripe, values: Sequence[bytes | None]) -> None:
         written = await self._store_stripe(stripe, [value for value in values if value is not None])
-        await self._commit_moves(list(stripe.moves(written)))
-        for item, extent in stripe.item_extents(written):
-            self._cache.move(item.version.extents[0], extent)
+        copied = {item.version.extents[0]: (extent,) for item, extent in stripe.item_extents(written)}
+        await self._commit_moves(list(stripe.moves(written)), copied)
+        for old, (new,) in copied.items():
+            self._cache.move(old, new)
 
     async def _store_stripe(self, stripe: PackedStripe, values: Sequence[bytes]) -> Extent:
         """Write a stripe as one extent, retrying if it gets split."""
@@ -265,15 +320,16 @@ class ValuePacker:
     async def _move_unshared(self, item: PackItem, staying: frozenset[ChunkId] = frozenset()) -> None:
         """Move one value extent by extent, so that only one append is in memory at a time."""
         extents: list[Extent] = []
+        copied: dict[Extent, tuple[Extent, ...]] = {}
         for extent in item.version.extents:
-            if extent.chunk in staying:
-                extents.append(extent)
-                continue
-            (data,) = await self._read([(item, (extent,))])
-            if data is None:
-                return  # The extents written so far are garbage.
-            extents += await self._write(data)
-        await self._commit_moves(list(item.moves(tuple(extents))), staying)
+            new = (extent,) if extent.chunk in staying else self._forwarded.get(extent) or copied.get(extent)
+            if new is None:
+                (data,) = await self._read([(item, (extent,))])
+                if data is None:
+                    return  # The extents written so far are garbage.
+                new = copied[extent] = await self._write(data)
+            extents += new
+        await self._commit_moves(list(item.moves(tuple(extents))), copied)
 
     async def read_values(self, versions: Mapping[bytes, StoredVersion]) -> dict[bytes, bytes] | None:
         """Return the verified values by key, or None if one was replaced or is currently unreadable."""
@@ -288,7 +344,8 @@ class ValuePacker:
     async def storing(self, values: Mapping[bytes, bytes]) -> AsyncGenerator[dict[bytes, StoredVersion]]:
         """Write new values and yield their locations, whose chunks are retained during the block."""
         stored = {key: StoredVersion(0, b"", len(value), crc32c(value)) for key, value in values.items()}
-        stripes, unshared = plan_stripes(items_of(stored.items()), self._k, is_tight=True)
+        items = [PackItem(key, version, ()) for key, version in stored.items()]
+        stripes, unshared = plan_stripes(items, self._k, is_tight=True)
         try:
             for stripe in stripes:
                 written = await self._store_stripe(stripe, [values[item.key] for item in stripe.items])
@@ -358,13 +415,14 @@ class ValuePacker:
             self.padding_bytes[chunk] = self.padding_bytes.get(chunk, 0) + n_bytes
 
     async def _commit_moves(
-        self, moves: Sequence[ValueMove], staying: frozenset[ChunkId] = frozenset()
+        self, moves: Sequence[ValueMove], copied: Mapping[Extent, tuple[Extent, ...]]
     ) -> None:
-        """Journal the moves and update the counters of moved values and bytes."""
-        for record in records_of(moves):
+        """Journal the moves. `copied` has the new location of each extent that was written for them."""
+        written = {extent for extents in copied.values() for extent in extents}
+        existing = (extent for _, _, extents in moves for extent in extents if extent not in written)
+        for record in records_of(moves, existing):
             await self._commit(record)
+        self._forwarded |= copied
         self.moved_values += len(moves)
-        self.moved_bytes += sum(
-            extent.length for _, _, extents in moves for extent in extents if extent.chunk not in staying
-        )
+        self.moved_bytes += sum(extent.length for extent in written)
         self._written.clear()

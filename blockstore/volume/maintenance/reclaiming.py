@@ -10,13 +10,14 @@ import heapq
 import logging
 import math
 import weakref
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Protocol
 
 import trio
 
 from blockstore.chunk.client import DataWriter
-from blockstore.codec.messages import Placement, SpaceState
+from blockstore.codec.messages import MOVE_LEASED, MOVE_PACED, MOVE_TO_RESERVE, Placement, SpaceState
+from blockstore.config import CHUNK_BYTES_MAX
 from blockstore.errors import BlockStoreError
 from blockstore.ids import ChunkId, DiskId
 from blockstore.placement.policy import Policy
@@ -25,16 +26,19 @@ from blockstore.runtime.loop.slices import for_each_slice, run_sliced
 from blockstore.volume.chunks.entry import DATA, JOURNAL, OPEN, PACKED, RUN
 from blockstore.volume.chunks.open_groups import groups_for_new_chunk
 from blockstore.volume.chunks.victims import (
+    GAIN_SHARE_MIN,
     FailedVictims,
     ReclaimPlan,
     ReclaimStep,
     Victim,
+    ViewWait,
     assess,
     choose_shortlist,
     choose_target,
     plan_pass,
     plan_run_merge,
     plan_survey,
+    plan_wait,
 )
 from blockstore.volume.journal.control_record import Deposed
 from blockstore.volume.journal.owner_context import OwnerContext
@@ -78,6 +82,7 @@ class VolumeReclaimer:
         maintenance: VolumeMaintenance,
         writers: WriterSource,
         host: ReclaimingHost,
+        new_paced_packer: Callable[[], ValuePacker],
     ) -> None:
         self.running: ReclaimPlan | None = None
         self.is_given_up = False
@@ -88,7 +93,10 @@ class VolumeReclaimer:
         self.run_target: tuple[Placement, bool] | None = None
         self._context, self._journal, self._maintenance, self._host = context, journal, maintenance, host
         self._services, self._table = context.services, context.state.chunks
-        self._writers = writers
+        self._writers, self._new_paced_packer = writers, new_paced_packer
+        self._paced_packer: ValuePacker | None = None
+        self._packer_lock = trio.Lock()  # The pass of a clone's base uses the packer too.
+        self._view_wait = ViewWait()
         self._shortlist: list[ChunkId] = []
         self._ranked_for: object = None
         self._ranked_at = self._began = -math.inf
@@ -104,6 +112,7 @@ class VolumeReclaimer:
         """Return the best pass for each placement with a short disk."""
         if self.is_given_up or self._failed.is_paused(self._services.clock.now()):
             return []
+        self._maintenance.anchors.forget_outdated()
         try:
             await self._rank_if_due(short)
             by_source = self.find_victims(self._shortlist) if self._shortlist else {}
@@ -118,11 +127,18 @@ class VolumeReclaimer:
             plans |= self._plan(direct, states)
         for plan in self._plan_run_merges(short, states):
             plans[plan.source] = min(plan, plans.get(plan.source, plan), key=lambda each: each.cost)
-        if self._maintenance.may_hide_garbage:
+        is_awaiting_view = self._is_awaiting_view()
+        if (is_surveying := self._maintenance.may_hide_garbage) or is_awaiting_view:
+            plan_step = plan_survey if is_surveying else plan_wait
             for source in self._table.in_use:
                 if source not in plans and not short.isdisjoint(source.disks):
-                    plans[source] = plan_survey(next(self._table.walk()), source)
+                    plans[source] = plan_step(next(self._table.walk()), source)
         return list(plans.values())
+
+    def _is_awaiting_view(self) -> bool:
+        state = self._context.state
+        opened_by = state.map.superseded_bytes - int(GAIN_SHARE_MIN * CHUNK_BYTES_MAX)
+        return self._view_wait.observe(state.views.find_oldest_renewal(opened_by), self._services.clock.now())
 
     def _plan(
         self, by_source: Mapping[Placement, list[Victim]], states: Mapping[DiskId, SpaceState]
@@ -170,7 +186,9 @@ class VolumeReclaimer:
         await run_sliced(for_each_slice(self._table.walk() if best else (), rank))
         self._shortlist = [victim.chunk for victim in heapq.merge(*best.values())]
 
-    def find_victims(self, chunks: list[ChunkId]) -> dict[Placement, list[Victim]]:
+    def find_victims(
+        self, chunks: list[ChunkId], *, with_anchored: bool = True
+    ) -> dict[Placement, list[Victim]]:
         """Return those of the chunks that can be reclaimed now or once they are unpinned, by placement."""
         context, victims = self._context, dict[Placement, list[Victim]]()
         is_settled = context.core.settled_predicate(self._services.clock.now())
@@ -178,9 +196,13 @@ class VolumeReclaimer:
         padding = {} if self.packer is None else self.packer.padding_bytes
         skipped = self._failed.skipped_until
         last_chunk, last_offset = context.core.applied_to or (None, 0)
+        reviewed = context.state.clone_bytes if with_anchored else {}
         for chunk in chunks:
             entry = self._table.find(chunk)
-            if entry is None or entry.opened <= self._table.retained_through or chunk in skipped:
+            if entry is None or chunk in skipped:
+                continue
+            is_anchored = entry.opened <= self._table.retained_through
+            if is_anchored and chunk not in reviewed:
                 continue
             if entry.purpose == DATA and not (entry.is_fully_claimed or is_settled(chunk, entry.session)):
                 continue
@@ -193,7 +215,7 @@ class VolumeReclaimer:
                 padding.get(chunk, 0),
                 is_pinned=is_pinned,
                 merge_gain_bytes=gain,
-                repeated_bytes=entry.live_bytes - context.state.find_distinct_bytes(chunk, entry),
+                clone_bytes=reviewed[chunk] if is_anchored else 0,
                 record_bytes=last_offset if chunk == last_chunk else 0,
             ):
                 victims.setdefault(entry.placement, []).append(victim)
@@ -225,13 +247,11 @@ class VolumeReclaimer:
     def find_progress(self) -> tuple[float, float] | None:
         if self.running is None:
             return None
-        moved_at = max(
-            self._began, self._journal.moved_at, self._writers.moved_at, self._maintenance.advanced_at
-        )
+        moved_at = max(self._began, self.moved_at)
         if not self._is_moving or self.packer is None:
             return self._progress, moved_at
         live_bytes = self.running.written_bytes * self.running.target.k
-        return min(1.0, self.packer.pass_bytes / live_bytes), max(moved_at, self.packer.moved_at)
+        return min(1.0, self.packer.pass_bytes / live_bytes), moved_at
 
     def give_up(self) -> None:
         self.is_given_up = True
@@ -245,6 +265,8 @@ class VolumeReclaimer:
             elif plan.step is ReclaimStep.SURVEY:
                 await self._maintenance.find_garbage()
                 self._ranked_at = -math.inf
+            elif plan.step is ReclaimStep.WAIT:
+                await trio.sleep(TIMERS.replan)
             elif plan.step is ReclaimStep.MERGE:
                 await self._merge_runs(plan, needs_reserve=needs_reserve)
             if plan.step in (ReclaimStep.MOVE, ReclaimStep.DELETE):
@@ -255,7 +277,7 @@ class VolumeReclaimer:
         finally:
             self.running, self.is_given_up, self._is_moving = None, False, False
             self._services.space.plan_soon()
-        if plan.step not in (ReclaimStep.SURVEY, ReclaimStep.MERGE):
+        if plan.step not in (ReclaimStep.SURVEY, ReclaimStep.MERGE, ReclaimStep.WAIT):
             self._failed.on_pass_ended(plan, self._services.clock.now(), self.find_victims(list(plan.chunks)))
 
     def _new_packer(self) -> ValuePacker:
@@ -268,16 +290,48 @@ class VolumeReclaimer:
             self._context, writer, lambda: not this.is_given_up, is_urgent=True, before_move=merge
         )
 
-    async def _move(self, plan: ReclaimPlan, *, needs_reserve: bool) -> None:
+    def _aim_packer(self, target: Placement, *, needs_reserve: bool) -> ValuePacker:
         if self.packer is None:
             self.packer = self._new_packer()
             self._maintenance.packers.append(self.packer)
-        if self.target != (plan.target, needs_reserve):
-            self.target = plan.target, needs_reserve
+        if self.target != (target, needs_reserve):
+            self.target = target, needs_reserve
             self._maintenance.seal_packed(self.packer)
-        self._is_moving = True
-        await self.packer.empty(frozenset(plan.chunks), self._shortlist)
-        self._is_moving, self._progress = False, float(not self.packer.has_live_bytes(plan.chunks))
+        return self.packer
+
+    def _is_anchored(self, chunk: ChunkId) -> bool:
+        return (entry := self._table.find(chunk)) is not None and entry.opened <= self._table.retained_through
+
+    async def _move(self, plan: ReclaimPlan, *, needs_reserve: bool) -> None:
+        if anchored := list(filter(self._is_anchored, plan.chunks)):
+            await self._maintenance.anchors.evacuate(
+                anchored, MOVE_TO_RESERVE if needs_reserve else MOVE_LEASED
+            )
+        chunks = frozenset(chunk for chunk in plan.chunks if not self._is_anchored(chunk))
+        async with self._packer_lock:
+            packer = self._aim_packer(plan.target, needs_reserve=needs_reserve)
+            if packer.has_live_bytes(chunks):
+                self._is_moving = len(chunks) == len(plan.chunks)
+                await packer.empty(chunks, self._shortlist)
+        is_emptied = len(chunks) == len(plan.chunks) and not packer.has_live_bytes(chunks)
+        self._is_moving, self._progress = False, float(is_emptied)
+
+    async def move_foreign(self, chunks: Sequence[ChunkId], moving: int) -> None:
+        """Move a clone's values out of chunks of its base. A lease covers only the disks that they are on."""
+        if moving == MOVE_PACED:
+            self._paced_packer = self._paced_packer or self._new_paced_packer()
+            await self._paced_packer.empty(frozenset(chunks))
+        elif target := self._choose_target(self._table.foreign[chunks[0]], self._context.policy):
+            async with self._packer_lock:
+                await self._aim_packer(target, needs_reserve=moving == MOVE_TO_RESERVE).empty(
+                    frozenset(chunks)
+                )
+
+    @property
+    def moved_at(self) -> float:
+        """When the journal, a writer, a scan or a move last advanced."""
+        packers = (packer.moved_at for packer in (self.packer, self._paced_packer) if packer is not None)
+        return max(self._journal.moved_at, self._writers.moved_at, self._maintenance.advanced_at, *packers)
 
     async def _merge_runs(self, plan: ReclaimPlan, *, needs_reserve: bool) -> None:
         this = weakref.proxy(self)
@@ -299,6 +353,5 @@ class VolumeReclaimer:
         if JOURNAL in purposes.values():
             for chunk in chunks:
                 self._journal.abandon_chunk(chunk)
-            # A checkpoint releases only the chunks before the last applied record.
-            await self._context.commit(self._context.control_record.note())
+            # A checkpoint releases only the chunks before the last applied record, so this adds one first.
             await self._maintenance.checkpoint_urgently()

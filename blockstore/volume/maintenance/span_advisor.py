@@ -31,7 +31,7 @@ class SpanAdvisor:
             return SpanAdvice.MERGE if is_tight else SpanAdvice.USUAL
         headroom = context.services.headroom_by_disk()
         disks = {disk for placement in state.chunks.in_use for disk in placement.disks} & headroom.keys()
-        stored_bytes = state.count_distinct_bytes()
+        stored_bytes = state.chunks.count_live_bytes()
         current_bytes = (
             state.map.usage.n_bytes if state.map.usage.is_known and not state.chunks.foreign else 0
         )

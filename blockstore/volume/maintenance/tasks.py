@@ -30,7 +30,10 @@ from blockstore.volume.journal.checkpoint_driver import CHANGED_KEYS_MAX, Checkp
 from blockstore.volume.journal.owner_context import OwnerContext
 from blockstore.volume.journal.takeover_driver import seal_members
 from blockstore.volume.journal.writer_driver import JournalDriver
+from blockstore.volume.maintenance.anchors_driver import AnchorReviewer
+from blockstore.volume.maintenance.census_driver import CensusTaker, RepeatSurveyor
 from blockstore.volume.maintenance.flatten import CloneFlattener
+from blockstore.volume.maintenance.foreign_chunks import ForeignChunkReleaser
 from blockstore.volume.maintenance.index_survey_driver import IndexReclaimer
 from blockstore.volume.maintenance.packing import ROUND_BYTES_MAX, ChunkSelection, choose_chunks, pins_garbage
 from blockstore.volume.maintenance.packing_driver import ValuePacker
@@ -103,6 +106,7 @@ class VolumeMaintenance:
         packer: ValuePacker,
         flattening: CloneFlattener,
         spans: OwnerSpanMerger,
+        census: CensusTaker,
     ) -> None:
         self._services, self._record, self._control_record = (
             tenure.services,
@@ -116,6 +120,10 @@ class VolumeMaintenance:
         """All packers except that of flattening."""
         self.spans = spans
         self.index = IndexReclaimer(tenure, checkpointer)
+        self.repeats, self.anchors = RepeatSurveyor(tenure, census), AnchorReviewer(tenure)
+        self.foreign = ForeignChunkReleaser(tenure, checkpointer, census)
+        self._surveyors = self.spans, self.repeats, self.index, self.foreign, self.anchors
+        self._context, self._census = tenure, census
         self.segments = SegmentCollector(tenure)
         self._seen_records, self._changed_at = 0, self._services.clock.now()
         """The last observed number of journal records, and when it changed."""
@@ -127,21 +135,22 @@ class VolumeMaintenance:
     def advanced_at(self) -> float:
         """When a purge, a survey or a merge of runs last advanced."""
         return max(
-            self._purged_at, self.spans.surveyed_at, self.index.surveyed_at, self._checkpointer.merged_at
-        )
+            self._purged_at, self.spans.surveyed_at, self.index.surveyed_at, self._checkpointer.merged_at,
+            self._census.advanced_at, self.anchors.advanced_at,
+        )  # fmt: skip
 
     @property
     def may_hide_garbage(self) -> bool:
         """Whether `find_garbage` could show that more is dead than the chunk table says."""
         may_purge = self._state.history_to_purge and self._state.map.n_changed < CHANGED_KEYS_MAX
-        return may_purge or self.spans.may_hide_garbage or self.index.may_hide_garbage
+        return may_purge or any(surveyor.may_hide_garbage for surveyor in self._surveyors)
 
     async def find_garbage(self) -> None:
         """Purge the versions of deleted snapshots, and bring the surveys up to date."""
         if self._state.history_to_purge:
             await self._purge()
-        await self.spans.survey()
-        await self.index.survey()
+        for surveyor in self._surveyors:
+            await surveyor.survey()
 
     def start_tasks(self, nursery: trio.Nursery, new_paced_packer: Callable[[], ValuePacker]) -> None:
         """Start the polling tasks that suit the volume's kind."""
@@ -150,11 +159,12 @@ class VolumeMaintenance:
         nursery.start_soon(self.clean_up)
         nursery.start_soon(self.pack)
         nursery.start_soon(self.segments.run)
+        nursery.start_soon(self.repeats.run, self.checkpoint_urgently)
+        nursery.start_soon(self.anchors.run)
+        nursery.start_soon(self.foreign.run)
         if self._record.kind == "block":
             nursery.start_soon(self.spans.run)
             nursery.start_soon(self.spans.merge_early, new_paced_packer)
-        elif self._record.kind == "tree":
-            nursery.start_soon(self.index.run, self.spans.advisor)
 
     def has_work(self) -> bool:
         """Return True if a loop is working, or would find work if no further request arrived."""
@@ -164,12 +174,15 @@ class VolumeMaintenance:
             self._n_passes
             or checkpointer.lock.locked()
             or checkpointer.is_writing
-            or state.has_views
+            or state.views
             or state.history_to_purge
             or self._has_purge_left
             or self._is_full_merge_due()
             or self.segments.has_work
             or self.spans.has_work
+            or self.repeats.has_work
+            or self.anchors.has_work
+            or self.foreign.has_work
             or self._garbage.has_work(self._reachable_disks())
             or self._is_checkpoint_due(float("-inf"))
             or (self._n_uncovered_records() >= CHECKPOINT_IDLE_RECORDS and not self._journal.is_full)
@@ -327,6 +340,8 @@ class VolumeMaintenance:
             await self._write_checkpoint()
 
     async def checkpoint_urgently(self) -> None:
+        """Write a checkpoint without pauses, also if the journal is closed."""
+        await self._context.commit(self._control_record.note())
         with self._checkpointer.unthrottled():
             await self.checkpoint()
 
@@ -506,7 +521,7 @@ class VolumeMaintenance:
     def _collect_chunks(self) -> None:
         owner, checkpointer, now = self._owner, self._checkpointer, self._services.clock.now()
         owner.end_idle_grants(now)
-        self._state.expire_views(now)
+        self._state.views.expire(now)
         if not checkpointer.is_obsolete:
             owner.drop_dead(self._needed_chunks(), now, runs_too=not checkpointer.is_writing)
         self._journal.wake()

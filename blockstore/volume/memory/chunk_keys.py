@@ -1,14 +1,16 @@
 """The keys that refer to the chunks which packing will empty next, so that one index scan serves many passes.
 
-This module is pure. The lists are hints: a later rename or copy adds a key that they lack. A chunk is dropped
-only when the chunk table counts no live bytes in it, so such a key merely costs another scan.
+This module is pure. A list is discarded when a rename or copy adds a key that it lacks. The lists are still
+only hints, because a chunk is dropped only when the chunk table counts no live bytes in it.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import OrderedDict
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 
+from blockstore.codec.messages import Extent
 from blockstore.ids import ChunkId
 
 LISTED_KEY_BYTES = 48
@@ -28,8 +30,8 @@ class ChunkKeyCollector:
         self.bytes_max = bytes_max
         self._size = LIST_BYTES * len(self.keys)
 
-    def add(self, key: bytes, chunks: Iterable[ChunkId]) -> None:
-        for chunk in chunks:
+    def add(self, key: bytes, extents: Iterable[Extent]) -> None:
+        for chunk in {extent.chunk for extent in extents}:
             if (keys := self.keys.get(chunk)) is not None:
                 keys.append(key)
                 self._size += LISTED_KEY_BYTES + len(key)
@@ -48,10 +50,17 @@ class ChunkKeyCache:
         """Add the result of a complete scan."""
         for chunk, keys in reversed(collector.keys.items()):
             self._remove(chunk)
-            self._keys[chunk] = keys
+            self._keys[chunk] = sorted(keys)
             self.size += _size_of(keys)
         while self.size > collector.bytes_max:
             self._remove(next(iter(self._keys)))
+
+    def on_copied(self, key: bytes, extents: Sequence[Extent]) -> None:
+        for extent in extents if self._keys else ():
+            if (keys := self._keys.get(extent.chunk)) is not None:
+                at = bisect_left(keys, key)
+                if keys[at : at + 1] != [key]:
+                    self._remove(extent.chunk)
 
     def take(self, chunks: Collection[ChunkId]) -> list[bytes] | None:
         """Remove and return the sorted keys of the chunks, or return None if those of one are unknown."""

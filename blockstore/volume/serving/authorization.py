@@ -24,6 +24,8 @@ from blockstore.codec.messages import (
     AcceptLoss,
     ChangeRole,
     ChangeVersions,
+    ReleaseChunks,
+    ReviewAnchors,
     ReviseSnapshots,
     SnapshotAlias,
     SnapshotCreate,
@@ -94,7 +96,9 @@ class VolumeAuthorizer:
             check_role(peer, f"changing a volume's role ({op_name})", _STEP_ROLES.get(op.step, OPERATORS))
         elif isinstance(op, ReviseSnapshots) and op.is_handover:
             check_role(peer, op_name, _STEP_ROLES["hand-over"])
-        elif isinstance(op, WriteMirrored | AcceptLoss | ReviseSnapshots | SnapshotAlias):
+        elif isinstance(
+            op, WriteMirrored | AcceptLoss | ReviseSnapshots | SnapshotAlias | ReleaseChunks | ReviewAnchors
+        ):
             check_role(peer, op_name, OPERATORS)
         elif isinstance(op, SnapshotDelete):
             is_undo = op.is_undo and self._may_undo(peer, message.request, op.name, snapshots, now)

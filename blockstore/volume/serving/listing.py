@@ -1,7 +1,8 @@
 """Paginated key listings.
 
 A multi-page listing reads from a view, which retains the state as of its first page. Views do not survive a
-failover; the new owner reports an error.
+failover; the new owner reports an error. The last page does not end the view, because its response may be
+lost. The client leaves with a further request.
 
 Hidden keys are listed only under a hidden prefix. They get no view, because it would retain their space for a
 minute after their deletion.
@@ -25,6 +26,7 @@ from blockstore.codec.messages import (
 )
 from blockstore.codec.segments import is_segmented
 from blockstore.volume.journal.state import VolumeState
+from blockstore.volume.journal.views import ANONYMOUS
 from blockstore.volume.serving.requests import check_limit, check_read, check_retained
 from blockstore.volume.versions.listing import find_versions, list_versions
 from blockstore.volume.versions.requests import check_version_read
@@ -41,6 +43,9 @@ def list_keys(op: ListKeys, state: VolumeState, now: float) -> KeyPage:
         NotFound: The snapshot or view no longer exists.
         BlocksMissing: Fetch the blocks and call again.
     """
+    if op.at and op.reader and op.without_view:
+        state.views.leave(op.at, op.reader)
+        return KeyPage((), False, 0)
     check_read(op, state)
     start, first = op.start, VERSION_KEYS if op.with_versions else FIRST_VISIBLE_KEY
     if not op.prefix and (start or op.after) < first:
@@ -54,13 +59,15 @@ def list_keys(op: ListKeys, state: VolumeState, now: float) -> KeyPage:
     companion = None
     if op.companion and (version := state.map.find(op.companion, shown)) is not None:
         companion = Entry(op.companion, version.sequence, version.meta or b"", version.size, version.crc, ())
-    at = op.at
+    at, reader = op.at, ANONYMOUS
     if at:
-        state.extend_view(at, now + VIEW_SECONDS)
+        reader = max(op.reader, ANONYMOUS)
+        state.views.renew(at, reader, now, now + VIEW_SECONDS)
     elif rest and not op.without_view and not op.prefix.startswith(HIDDEN):
-        at = state.open_view(now + VIEW_SECONDS)
+        reader = state.views.new_reader(state.epoch) if op.reader else ANONYMOUS
+        at = state.open_view(now + VIEW_SECONDS, reader)
     placements = state.chunks.placements_of(extent for entry in entries for extent in entry.extents)
-    return KeyPage(tuple(entries), bool(rest), at, rest, placements, companion)
+    return KeyPage(tuple(entries), bool(rest), at, rest, placements, companion, reader)
 
 
 def read_versions(op: ListVersions | FindVersions, state: VolumeState) -> VersionPage | LookupManyResponse:

@@ -13,7 +13,15 @@ from functools import partial
 import trio
 
 from blockstore.codec.files.control_record import VolumeRecord
-from blockstore.codec.messages import AcceptLoss, ExplainChunks, Ok, VolumeCall, VolumeInfo
+from blockstore.codec.messages import (
+    AcceptLoss,
+    ExplainChunks,
+    Ok,
+    ReleaseChunks,
+    ReviewAnchors,
+    VolumeCall,
+    VolumeInfo,
+)
 from blockstore.config import OWNER_QUEUE_BYTES_MAX
 from blockstore.control.health.checks.journals import describe_awaited
 from blockstore.control.state.audit_trail import credential_of
@@ -41,7 +49,7 @@ log = logging.getLogger("blockstore.volume")
 
 WAITING_CALLS_MAX = 2_000
 """Limit for calls queued during a takeover, about one second of heavy load."""
-DELETED_VOLUME_OPS = (VolumeInfo, ExplainChunks, AcceptLoss)
+DELETED_VOLUME_OPS = (VolumeInfo, ExplainChunks, AcceptLoss, ReleaseChunks, ReviewAnchors)
 """The requests that a deleted volume still serves."""
 
 

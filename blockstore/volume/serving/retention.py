@@ -70,13 +70,16 @@ class RetentionTally:
     ) -> None:
         """Begin a scan. `clones` has the names of the clones that need each anchor."""
         self._table, self._name, self._policy = state.chunks, name, policy
-        self._state, self._published = state, state.role.published
+        self._published = state.role.published
         self._snapshots = sorted(state.snapshots.values(), key=lambda snapshot: snapshot.sequence)
         self._sequences = [snapshot.sequence for snapshot in self._snapshots]
         anchors = sorted((anchor.until, key) for key, anchor in state.anchors.items() if key in clones)
         self._ends = [until for until, _ in anchors]
         names = [clones[key] for _, key in reversed(anchors)]
         everyone = [clone for group in names for clone in group]
+        self.has_repeats = False
+        self._explained_bytes = Counter[ChunkId]()
+        """The repeated bytes that are explained, by a key's own versions or by extents that count as kept."""
         self._freed = [_FreedBytes(()), _FreedBytes(names[0] if names else ()), _FreedBytes(everyone)]
 
     def _freed_with(self, opened: int) -> Sequence[_FreedBytes]:
@@ -84,12 +87,20 @@ class RetentionTally:
         return self._freed[min(ALL_CLONES, len(self._ends) - bisect_left(self._ends, opened)) :]
 
     def add_chunks(self, chunks: Sequence[ChunkId]) -> None:
-        """Count the garbage that only anchors keep."""
+        """Count the garbage that only anchors keep, and note whether extents are shared."""
         for entry in filter(None, map(self._table.find, chunks)):
-            size, live = entry.data_bytes, max(entry.live_bytes, 0)
+            self.has_repeats |= entry.repeated_min > 0
+            size, live = entry.data_bytes, entry.distinct_bytes
             if self._ends and entry.opened <= self._ends[-1] and live < LIVE_SHARE_MAX * size:
                 for freed in self._freed_with(entry.opened):
                     freed.unseen += (size - live) * len(entry.placement.disks) // entry.placement.k
+
+    def add_repeats(self, state: KeyState) -> None:
+        """Count the extents that a key's versions share. This must precede `add_key` for all keys."""
+        versions = () if state[0] is None else map(decode_version, (state[0], *state[1]))
+        for extent, n_versions in Counter(part for version in versions for part in version.extents).items():
+            if n_versions > 1:
+                self._explained_bytes[extent.chunk] += (n_versions - 1) * extent.length
 
     def add_key(self, state: KeyState) -> None:
         """Count a key's old versions. After a restore, several versions share their extents."""
@@ -113,11 +124,10 @@ class RetentionTally:
         if extent.chunk == SEGMENT_CHUNK:  # Its chunks are unknown, but usually as old as the version.
             opened, n_bytes = since, extent.length * self._policy.n // self._policy.k
         elif (entry := self._table.find(extent.chunk)) is not None:
-            # If a chunk has more live bytes than data, copies under other keys keep that part of it.
-            live_bytes = self._state.find_distinct_bytes(extent.chunk, entry)
-            unshared = min(1.0, max(0.0, 2 - live_bytes / max(1, entry.data_bytes)))
-            opened = entry.opened
-            n_bytes = round(unshared * extent.length * len(entry.placement.disks) / entry.placement.k)
+            if entry.repeated_min > self._explained_bytes[extent.chunk]:  # Another key may keep the extent.
+                self._explained_bytes[extent.chunk] += extent.length
+                return
+            opened, n_bytes = entry.opened, extent.length * len(entry.placement.disks) // entry.placement.k
         else:
             return  # The chunk belongs to a parent.
         for freed in self._freed_with(opened):

@@ -30,6 +30,7 @@ from blockstore.runtime.loop.slices import for_each_slice, run_sliced
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.journal.block_fetcher import with_blocks
 from blockstore.volume.journal.state import VolumeState
+from blockstore.volume.lsm.sorted_run import KeyState
 from blockstore.volume.serving.retention import RetentionTally
 from blockstore.volume.serving.space_survey import index_clones
 
@@ -192,17 +193,21 @@ class RetentionScanner:
         self._store(volume, tuple(existing))
 
     async def _scan(self, scanned: _ScannedVolume, clones: ClonesByAnchor) -> list[RetainedSpace]:
-        services, state, record = self._services, scanned.state, scanned.record
+        state, record = scanned.state, scanned.record
         tally = RetentionTally(state, record.name, Policy.parse(record.policy), clones)
-        if clones:
-            await run_sliced(for_each_slice(state.chunks.walk(), tally.add_chunks))
-        start = b""
-        while state.snapshots and record.volume in self._volumes:
+        await run_sliced(for_each_slice(state.chunks.walk(), tally.add_chunks))
+        if tally.has_repeats:
+            await self._scan_history(scanned, tally.add_repeats)
+        await self._scan_history(scanned, tally.add_key)
+        return tally.list_choices()
+
+    async def _scan_history(self, scanned: _ScannedVolume, add: Callable[[KeyState], None]) -> None:
+        services, state, start = self._services, scanned.state, b""
+        while state.snapshots and scanned.record.volume in self._volumes:
             step = partial(state.map.states_with_history, start, SCAN_STEP_KEYS)
             states, start = await with_blocks(services.reader, services.clock, state.map.cache, step)
             for _, key_state in states:
-                tally.add_key(key_state)
+                add(key_state)
             await trio.lowlevel.checkpoint()
             if not start:
                 break
-        return tally.list_choices()

@@ -38,7 +38,9 @@ from blockstore.codec.messages import (
     Lookup,
     LookupMany,
     Ok,
+    ReleaseChunks,
     RetireNames,
+    ReviewAnchors,
     SnapshotClone,
     SnapshotCreate,
     SnapshotRecord,
@@ -72,6 +74,7 @@ from blockstore.volume.journal.takeover_driver import TakeoverResult
 from blockstore.volume.journal.value_cache import ValueCache
 from blockstore.volume.journal.writer import Journal
 from blockstore.volume.journal.writer_driver import JournalDriver
+from blockstore.volume.maintenance.census_driver import CensusTaker
 from blockstore.volume.maintenance.clone_compaction import CloneCompactor
 from blockstore.volume.maintenance.clones import CloneManager
 from blockstore.volume.maintenance.deleted_parent import remove_when_unneeded
@@ -123,7 +126,7 @@ POSITION_FREE_OPS = (Lookup, LookupMany)
 All others wait while the control plane does not know the journal chunk, because the next owner may reuse the
 same sequences.
 """
-PASSIVE_OPS = (Watch, VolumeInfo, ExplainChunks, FetchSetting, FetchMarks, FetchRole)
+PASSIVE_OPS = (Watch, VolumeInfo, ExplainChunks, FetchSetting, FetchMarks, FetchRole, ReviewAnchors)
 """Requests that create no work and fill no cache, so that they neither wake a volume nor keep it awake."""
 CLOSE_POLL_SECONDS_MIN, CLOSE_POLL_SECONDS_MAX = 0.005, 0.5
 
@@ -224,13 +227,22 @@ class VolumeService:
         self._packer = self._writers.new_packer(
             lambda: this.maintenance.may_continue_packing(), spans.merge_moving
         )
+        census = CensusTaker(context)
+        self.state.copy_watchers.append(services.memory.chunk_keys.on_copied)
         self._flattening = CloneFlattener(
-            context, self.checkpointer, self._writers.new_packer, self._space.wait_to_flatten
+            context, self.checkpointer, self._writers.new_packer, self._space.wait_to_flatten, census
         )
         self.maintenance = VolumeMaintenance(
-            context, self.journal, self.checkpointer, self._packer, self._flattening, spans
+            context, self.journal, self.checkpointer, self._packer, self._flattening, spans, census
         )
-        self._reclaimer = VolumeReclaimer(context, self.journal, self.maintenance, self._writers, this)
+        self._reclaimer = VolumeReclaimer(
+            context,
+            self.journal,
+            self.maintenance,
+            self._writers,
+            this,
+            weak_callback(self._new_paced_packer),
+        )
         self._nursery: trio.Nursery | None = None
         compactor = CloneCompactor(
             context, self.maintenance, self._reclaimer, weak_callback(self._new_paced_packer)
@@ -329,6 +341,8 @@ class VolumeService:
         nursery.start_soon(self._usage.run)
         nursery.start_soon(self._clones.run)
         nursery.start_soon(self._flattening.run)
+        foreign, move = self.maintenance.foreign, self._reclaimer.move_foreign
+        nursery.start_soon(foreign.answer_questions, move, self.maintenance.checkpoint_urgently)
         nursery.start_soon(self._run_repair)
         if not self._is_remnant:
             nursery.start_soon(self.schedule.run)
@@ -506,6 +520,13 @@ class VolumeService:
         elif isinstance(op, SnapshotClone):
             if not self._records.respond_if_duplicate(call, message):
                 self._clones.take(message, op, lambda result: send_result(call, result))
+        elif isinstance(op, ReleaseChunks):
+            call.respond(self.maintenance.foreign.respond(message.request, op, self._reclaimer.moved_at))
+        elif isinstance(op, ReviewAnchors):
+            self.maintenance.anchors.on_clone_changed()
+            if self.maintenance.anchors.has_work:
+                self.activity.wake()
+            call.respond(Ok())
         else:
             assert_never(op)
 

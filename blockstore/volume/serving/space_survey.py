@@ -53,13 +53,15 @@ def _count_chunk(
     if entry is None or entry.purpose == RUN:
         return
     sums, size = by_placement[entry.placement], entry.data_bytes
-    referenced = min(max(state.find_distinct_bytes(chunk, entry), 0), size)  # Copies count repeatedly.
+    referenced = min(entry.distinct_bytes, size)
     sums.referenced += referenced
     if entry.opened <= table.retained_through:
-        sums.cloned += size - referenced
-        for number, anchor in state.anchors.items() if size > referenced else ():
+        cloned = min(size - referenced, state.clone_bytes.get(chunk, size))
+        sums.cloned += cloned
+        sums.garbage += size - referenced - cloned
+        for number, anchor in state.anchors.items() if cloned else ():
             if anchor.until == ANCHOR_OPEN or entry.opened <= anchor.until:
-                totals.by_anchor[number] += size - referenced
+                totals.by_anchor[number] += cloned
     elif referenced < LIVE_SHARE_MAX * size:
         # Unclaimed bytes may belong to a put that is in progress.
         claimed = min(size, entry.named * entry.placement.k) if entry.purpose == DATA else size
@@ -119,7 +121,7 @@ def _version_of(state: VolumeState) -> Hashable:
         state.overridden_bytes,
         state.hidden_bytes,
         state.dead_index_bytes,
-        state.count_distinct_bytes(),
+        sum(state.clone_bytes.values()),
     )
     return state.sequence, *estimates, state.map.usage.is_known, *state.chunks.totals().values()
 

@@ -15,12 +15,12 @@ import trio
 import blockstore.aio
 from blockstore.api.internal import context_of
 from blockstore.gateway.fuse import protocol as p
-from blockstore.gateway.fuse.cache.tree_access import TreeAccess
+from blockstore.gateway.fuse.cache.tree_access import NEW_VIEW, NO_VIEW, TreeAccess
 from blockstore.gateway.fuse.handlers.listing import ListingHandlers
 from blockstore.gateway.fuse.handlers.snapshot_directories import SnapshotDirectories
 from blockstore.gateway.fuse.state import MountState
 from blockstore.models.tree import ROOT
-from blockstore.volume.journal.state import VIEWS_MAX
+from blockstore.volume.journal.views import VIEWS_MAX
 
 
 def test_name_that_is_replaced_while_it_is_listed_is_not_missed(
@@ -40,7 +40,7 @@ def test_name_that_is_replaced_while_it_is_listed_is_not_missed(
                 return await access.fetch(keys)
 
             monkeypatch.setattr(access, "fetch", change_then_fetch)
-            entries, _, _ = await access.list_names(ROOT, 0, b"")
+            entries, _, _ = await access.list_names(ROOT, NEW_VIEW, b"")
             numbers = {name: inode.ino for name, inode, _ in entries}
             assert numbers == {b"replaced": successor.st_ino, b"z": (await tree.stat("/z")).st_ino}
 
@@ -56,10 +56,10 @@ def test_pages_without_a_view_do_not_break_another_listing(tmp_path: Path) -> No
             for path in ("/a", "/b"):
                 await tree.write(path, b"")
             access = TreeAccess(context_of(tree))
-            _, at, start = await access.list_names(ROOT, 0, b"", limit=1)
+            _, at, start = await access.list_names(ROOT, NEW_VIEW, b"", limit=1)
             for number in range(VIEWS_MAX + 1):
                 await tree.write(f"/c{number}", b"")
-                await access.list_names(ROOT, 0, b"", limit=1, without_view=True)
+                await access.list_names(ROOT, NO_VIEW, b"", limit=1)
             entries, _, _ = await access.list_names(ROOT, at, start)
             assert [name for name, _, _ in entries] == [b"b"]
 

@@ -534,13 +534,17 @@ class VolumeMachine(RuleBasedStateMachine):
         }
         for table in (keys._frozen, keys._recent):
             states |= {} if table is None else table.states
-        referred = sum(
-            extent.length
+        referred = [
+            extent
             for newest, older in states.values()
             for packed in (*older, *(() if newest is None else (newest,)))
             for extent in decode_version(packed).extents
-        )
-        assert self.state.chunks.totals()["live_bytes"] == referred
+        ]
+        for chunk, entry in self.state.chunks.entries():
+            extents = [extent for extent in referred if extent.chunk == chunk]
+            assert entry.live_bytes == sum(extent.length for extent in extents)
+            distinct_bytes = sum(extent.length for extent in set(extents))
+            assert entry.distinct_bytes - entry.doubtful_bytes <= distinct_bytes <= entry.distinct_bytes
 
     @rule()
     def replay_gives_the_same(self) -> None:

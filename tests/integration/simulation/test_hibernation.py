@@ -335,9 +335,9 @@ def test_open_data_chunk_and_view_expire_before_hibernation() -> None:
         await all_hibernate(case)
         await case.store._session("x", "bucket").request(ListKeys(limit=1), 5.0)
         await case.bucket.delete_many([*VALUES, "large"])
-        assert state.has_views
+        assert state.views
         await all_hibernate(case)
-        assert not state.has_views
+        assert not state.views
         assert not [entry for _, entry in state.chunks.entries() if entry.purpose == "data"]
         assert not case.watch.unsettled()
 

@@ -9,6 +9,7 @@ import trio
 from blockstore.client.session import VolumeSession
 from blockstore.codec.messages import ChangeKeys, LookupMany, Watch
 from blockstore.gateway.fuse import protocol as p
+from blockstore.gateway.fuse.cache.tree_access import NEW_VIEW
 from blockstore.gateway.fuse.protocol import FuseOp
 from tests.integration.simulation.test_retired_names import (
     delay_responses,
@@ -124,7 +125,7 @@ def test_later_page_of_a_directory_that_was_given_up_is_not_cached(monkeypatch):
         for name in "xy":
             await tree.write(f"a/{name}", b"")
         inner, access = await kernel.enter("a"), state_of(kernel).access
-        _, at, start = await access.list_names(inner._node, 0, b"", limit=1)
+        _, at, start = await access.list_names(inner._node, NEW_VIEW, b"", limit=1)
         await trio.sleep(5)
         await tree.rename("a/y", "a/z")
         await access.list_names(inner._node, at, start)

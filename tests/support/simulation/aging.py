@@ -22,23 +22,24 @@ POOL = random.Random(1).randbytes(MiB)
 STEP_BYTES = 4 * SPAN_BYTES
 
 
-def run_aged(script, disk_bytes=2 * GiB, **settings):
-    """Run `script(case, capacity)` on one node, whose disk behaves like one of `disk_bytes`."""
+def run_aged(script, disk_bytes=2 * GiB, n_nodes=1, **settings):
+    """Run `script(case, capacity)` on nodes whose disks each behave like one of `disk_bytes`."""
 
     async def scenario(case):
         await case.store.delete_bucket("x")
-        await resize_disks(case, [disk_bytes // DIVISOR])
-        case.cluster.nodes[0].machine.disk(DISK).bytes_per_second = 1e9 / DIVISOR
+        await resize_disks(case, [disk_bytes // DIVISOR] * n_nodes)
+        for node in case.cluster.nodes:
+            node.machine.disk(DISK).bytes_per_second = 1e9 / DIVISOR
         await script(case, disk_bytes // DIVISOR)
 
     sizes = {name: size for name, size in find_scaled_sizes().items() if name in QUICK}
     with scaled_down(settings):
-        run("replicated(1)", 1, scenario, sizes | {"LOST_AFTER_SECONDS": 600.0})
+        run("replicated(1)", n_nodes, scenario, sizes | {"LOST_AFTER_SECONDS": 600.0})
 
 
 def count_used_bytes(case):
-    disk = case.cluster.nodes[0].machine.disk(DISK)
-    return disk.capacity_bytes - disk.free_bytes()
+    disks = [node.machine.disk(DISK) for node in case.cluster.nodes]
+    return sum(disk.capacity_bytes - disk.free_bytes() for disk in disks)
 
 
 class AgedVolume:

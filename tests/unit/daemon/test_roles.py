@@ -55,14 +55,14 @@ ADMINS = """
 ADMINS_AND_NODES = """
     ChangeSite ChangeMirrorSettings
     Scrub ListFragments FindFragments FetchPeerAccess RecordMirrorReport ChangeRole WriteMirrored AcceptLoss
-    SnapshotAlias ReviseSnapshots WriteMirroredVersions
+    SnapshotAlias ReviseSnapshots WriteMirroredVersions ReleaseChunks ReviewAnchors
 """
 NODES = """
     Transact FetchControlSnapshot Fence SealFragment DeleteFragment ConfirmDisk RepairFragment ExchangeSpace
     CompareFragments FetchDiskDependents ProbeNode FetchNodeDependents
 """
 RESPONSES = """
-    Diagnosis VersionPage
+    Diagnosis VersionPage ChunkNeeds
     Ok Failed Hello Welcome FragmentSpec FragmentAppended FragmentData Fenced FragmentList ScrubProgress
     SpaceStates RetentionReport ScopeReport FetchedKeys
     FragmentComparison FragmentLocation WriteResponse Found LookupManyResponse KeyPage SnapshotRecord

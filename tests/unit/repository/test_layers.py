@@ -127,11 +127,13 @@ PURE_MODULES = {
     """,
     "volume/journal": """
         audit_outbox checkpoint join marks numeric_fields object_times owner quota roles segments sessions
-        snapshot_notes shortfall state tail takeover value_cache writer
+        snapshot_notes shortfall state tail takeover value_cache views writer
     """,
     "volume/lsm": "*",
     "volume/versions": "*",
-    "volume/maintenance": "index_survey merge_budget owner_affinity packing spans",
+    "volume/maintenance": """
+        anchors census index_survey merge_budget owner_affinity packing reference_groups spans
+    """,
     "volume/memory": "budget cache_pool chunk_keys shares",
     "volume/serving": """
         audit authorization hibernation history hosting listing lookups owner_lease pacing promises published

@@ -1,5 +1,6 @@
 """The key lists of upcoming chunks stay within their memory, and are complete or absent."""
 
+from blockstore.codec.messages import Extent
 from blockstore.ids import ChunkId
 from blockstore.volume.memory.chunk_keys import ChunkKeyCache, ChunkKeyCollector
 
@@ -11,7 +12,7 @@ BYTES_MAX = 12_000
 def collect(*chunks):
     collector = ChunkKeyCollector(chunks, BYTES_MAX)
     for key in KEYS:
-        collector.add(key, chunks)
+        collector.add(key, [Extent(chunk, 0, 1, 1, 0) for chunk in chunks])
     return collector
 
 
@@ -29,3 +30,11 @@ def test_later_scan_evicts_the_least_urgent_chunk():
     cache.keep(collect(C))
     assert cache.size <= BYTES_MAX
     assert [cache.take([chunk]) for chunk in (A, B, C)] == [KEYS, None, KEYS]
+
+
+def test_copy_to_another_key_discards_the_list():
+    cache = ChunkKeyCache()
+    cache.keep(collect(A, B))
+    cache.on_copied(KEYS[7], [Extent(A, 0, 1, 1, 0)])
+    cache.on_copied(b"copy", [Extent(B, 0, 1, 1, 0)])
+    assert [cache.take([chunk]) for chunk in (A, B)] == [KEYS, None]

@@ -276,10 +276,10 @@ async def test_flatten_copies_values_restored_during_the_pass(
         n_passes = 0
         emptied = ValuePacker.empty
 
-        async def empty(self: ValuePacker, *args) -> int:
+        async def empty(self: ValuePacker, *args, **options) -> int:
             nonlocal n_passes
             n_passes += 1
-            return await emptied(self, *args)
+            return await emptied(self, *args, **options)
 
         monkeypatch.setattr(ValuePacker, "empty", empty)
         await clone.flatten()

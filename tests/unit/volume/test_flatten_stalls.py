@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from blockstore.ids import ChunkId, VolumeId
+from blockstore.volume.maintenance.census import ExtentCensus
 from blockstore.volume.maintenance.flatten import MEASURE_SECONDS, STUCK_SECONDS, CloneFlattener
 
 
@@ -18,11 +19,12 @@ def make_flattener() -> Any:
     flattener._checkpointer = SimpleNamespace(merging=(0, 0), n_foreign_runs=1, needs_own_head=True)
     flattener._has_space = lambda _n_bytes: True
 
-    async def live_bytes(_chunks: object) -> int:
+    async def count(chunks):
         flattener.n_measured += 1
-        return 5
+        yield chunks, ExtentCensus(chunks, 2)
 
-    flattener._packer = SimpleNamespace(moved_values=0, live_bytes=live_bytes)
+    flattener._packer, flattener._census = SimpleNamespace(moved_values=0), SimpleNamespace(count=count)
+    flattener._state.n_foreign_restored = 0
     flattener._progress, flattener._progress_at = (), 0.0
     flattener._waits_for, flattener._shared_bytes, flattener._measured_at = "", 0, float("-inf")
     flattener._state.sequence = flattener._measured_sequence = flattener._scan_seconds = 0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from blockstore.codec.messages import Entry, KeyPage, ListKeys
+from blockstore.codec.messages import NEW_READER, Entry, KeyPage, ListKeys
 from blockstore.errors import NotFound
 from blockstore.volume.serving.listing import VIEW_SECONDS, list_keys
 from tests.unit.volume.test_state import StateHarness
@@ -62,7 +62,7 @@ def test_slow_listing_stays_consistent_by_renewing_its_view(harness: StateHarnes
         for key in (KEYS[-1], b"new%d" % int(now)):
             harness.put(key, 1_000)
         now += VIEW_SECONDS - 1
-        harness.state.expire_views(now)
+        harness.state.views.expire(now)
         harness.state.purge_some(b"", 1_000)
         op = next_page(op, page)
     assert [(entry.key, entry.size) for entry in entries] == list(zip(KEYS, range(1, 99), strict=False))
@@ -71,7 +71,7 @@ def test_slow_listing_stays_consistent_by_renewing_its_view(harness: StateHarnes
 def test_abandoned_listing_expires(harness: StateHarness) -> None:
     op = ListKeys(limit=2)
     page = list_keys(op, harness.state, 100.0)
-    harness.state.expire_views(100.0 + VIEW_SECONDS)
+    harness.state.views.expire(100.0 + VIEW_SECONDS)
     with pytest.raises(NotFound):
         list_keys(next_page(op, page), harness.state, 100.0 + VIEW_SECONDS)
 
@@ -95,3 +95,18 @@ def test_listing_includes_locations_on_request(harness: StateHarness) -> None:
     assert set(with_extents.placements) == {
         extent.chunk for entry in with_extents.entries for extent in entry.extents
     }
+
+
+def test_shared_view_ends_with_its_last_reader(harness: StateHarness) -> None:
+    first, second = (list_keys(ListKeys(limit=1, reader=NEW_READER), harness.state, 0.0) for _ in range(2))
+    assert first.at == second.at
+    for page, is_retained in ((first, True), (first, True), (second, False)):
+        list_keys(ListKeys(at=page.at, reader=page.reader, without_view=True), harness.state, 1.0)
+        assert harness.state.retains(page.at) == is_retained
+
+
+def test_view_outlasts_its_readers_for_an_earlier_release(harness: StateHarness) -> None:
+    list_keys(ListKeys(limit=1), harness.state, 0.0)
+    page = list_keys(ListKeys(limit=1, reader=NEW_READER), harness.state, 0.0)
+    list_keys(ListKeys(at=page.at, reader=page.reader, without_view=True), harness.state, 1.0)
+    assert harness.state.retains(page.at)

@@ -56,6 +56,7 @@ class MaintenanceHarness:
             n_journal_chunks=1, journal_chunks=needs(1), retains=lambda *_: False
         )
         self.state: Any = SimpleNamespace(
+            volume=1,
             map=SimpleNamespace(n_changed=5, usage=SimpleNamespace(needs_checkpoint=False)),
             chunks=self.table,
             segments=None,
@@ -77,7 +78,9 @@ class MaintenanceHarness:
             core=owner, state=self.state, garbage=self.garbage,
         )  # fmt: skip
         spans = SimpleNamespace(has_work=False, has_due_spans=False)
-        self.maintenance = VolumeMaintenance(context, self.journal, self.last, packer, flattening, spans)
+        self.maintenance = VolumeMaintenance(
+            context, self.journal, self.last, packer, flattening, spans, None
+        )
 
     def is_due(self, seconds_since: float = 0.0) -> bool:
         return self.maintenance._is_checkpoint_due(trio.current_time() - seconds_since)

@@ -45,7 +45,8 @@ def item(number: int, size: int) -> PackItem:
     value = random.Random(number).randbytes(size)
     crc = crc32c(value)
     extents = (Extent(OLD, number, size, size, crc),)
-    return PackItem(b"%06d" % number, StoredVersion(number + 1, b"", size, crc, extents), (number + 1,))
+    key = b"%06d" % number
+    return PackItem(key, StoredVersion(number + 1, b"", size, crc, extents), ((key, number + 1),))
 
 
 def value_of(packed: PackItem) -> bytes:
@@ -110,16 +111,11 @@ def test_replicated_values_are_packed_without_gaps() -> None:
 def test_versions_sharing_extents_move_together() -> None:
     original, unrelated = item(1, 100).version, item(2, 200).version
     restored = StoredVersion(9, original.meta, original.size, original.crc, original.extents)
-    first, second, third = items_of(
-        [(b"a", restored), (b"a", unrelated), (b"a", original), (b"b", unrelated)]
-    )
-    assert (first.key, first.sequences) == (b"a", (9, original.sequence))
-    assert (second.key, second.sequences) == (b"a", (unrelated.sequence,))
-    assert third.key == b"b"
-    (stripe,), _ = plan_stripes([first, second, third], 1)
+    items = list(items_of([(b"a", restored), (b"a", unrelated), (b"a", original), (b"b", unrelated)]))
+    (stripe,), _ = plan_stripes(items, 1)
     moves = list(stripe.moves(Extent(NEW, 0, 500, 500, 0)))
     assert [(key, sequence) for key, sequence, _ in moves] == [(b"a", 9), (b"a", 2), (b"a", 3), (b"b", 3)]
-    assert moves[0][2] == moves[1][2]
+    assert moves[0][2] == moves[1][2] != moves[2][2] == moves[3][2]
 
 
 ONE_COPY = Policy(1, 0)

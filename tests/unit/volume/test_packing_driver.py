@@ -13,8 +13,14 @@ import trio.testing
 
 from blockstore.chunk.client import DataWriter
 from blockstore.codec.checksum import crc32c
-from blockstore.codec.files.journal_record import ChunkOpenedRecord, MovedRecord, PutRecord
-from blockstore.codec.messages import ANY, Extent, Placement
+from blockstore.codec.files.journal_record import (
+    ChangeRecord,
+    ChunkOpenedRecord,
+    JoinRecord,
+    MovedRecord,
+    PutRecord,
+)
+from blockstore.codec.messages import ANY, Extent, KeyMutation, Placement
 from blockstore.errors import Busy, Corrupt
 from blockstore.ids import ChunkId, DiskId
 from blockstore.placement.policy import Policy
@@ -23,7 +29,9 @@ from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.chunks.table import PACKED
 from blockstore.volume.journal.value_cache import ValueCache
 from blockstore.volume.lsm.block_cache import BlockCache
+from blockstore.volume.maintenance import packing_driver
 from blockstore.volume.maintenance.packing_driver import ATTEMPTS_MAX, ValuePacker
+from blockstore.volume.memory import shares
 from blockstore.volume.memory.budget_driver import NodeMemory
 from blockstore.volume.memory.shares import BUDGET_BYTES_MIN, split_budget
 from tests.unit.volume.test_state import JOURNAL, VOLUME, StateHarness
@@ -71,6 +79,9 @@ class Packing:
         self.harness.apply(record, len(journal))
         self.cache.put(JOURNAL, len(journal), value)
         journal += value
+
+    def copy(self, source: bytes, target: bytes) -> None:
+        self.harness.apply(ChangeRecord(self.harness.request(), 0, (KeyMutation(target, source=source),)))
 
     async def read_many(self, wants: Sequence[Any], deadline: float) -> list[bytes]:
         await trio.lowlevel.checkpoint()
@@ -142,7 +153,6 @@ def test_chunks_being_written_are_needed(packing: Packing) -> None:
 
 
 async def test_all_values_move_unchanged(packing: Packing) -> None:
-    assert await packing.packer.live_bytes(frozenset({JOURNAL})) == sum(map(len, VALUES.values()))
     assert await packing.packer.empty(frozenset({JOURNAL})) == len(VALUES)
     assert {packing.where(key) for key in VALUES} == {TARGET}
     packing.check(VALUES)
@@ -213,4 +223,79 @@ async def test_packing_stops_between_stripes_on_request(packing: Packing) -> Non
     packing.may_go_on = lambda: False
     assert await packing.packer.empty(frozenset({JOURNAL})) == 0
     assert packing.n_writes == 0
+    packing.check(VALUES)
+
+
+# --- copies
+
+TOTAL_BYTES = sum(map(len, VALUES.values()))
+
+
+def copy_all(packing, n_copies):
+    copies = {b"c%d/%s" % (number, key): key for number in range(n_copies) for key in VALUES}
+    for target, source in copies.items():
+        packing.copy(source, target)
+    return VALUES | {target: VALUES[source] for target, source in copies.items()}
+
+
+@pytest.mark.parametrize(
+    ("items_max", "bytes_max"), [(1_500, 1 << 20), (3, 1 << 20), (1_500, 1_500), (2, 600)]
+)
+async def test_copies_stay_shared_whatever_the_memory(packing, monkeypatch, items_max, bytes_max):
+    monkeypatch.setattr(packing_driver, "ITEMS_MAX", items_max)
+    monkeypatch.setattr(packing_driver, "KEYS_PER_REQUEST", 5)
+    monkeypatch.setattr(shares, "CHUNK_KEYS_BYTES_MAX", bytes_max)
+    values = copy_all(packing, 4)
+    await packing.packer.empty(frozenset({JOURNAL}))
+    assert (packing.harness.live(), packing.packer.moved_bytes) == (0, TOTAL_BYTES)
+    target = packing.state.chunks.find(TARGET)
+    assert target.distinct_bytes - target.doubtful_bytes <= TOTAL_BYTES <= target.distinct_bytes
+    packing.check(values)
+
+
+async def test_interrupted_passes_separate_no_copies(packing, monkeypatch):
+    monkeypatch.setattr(packing_driver, "ITEMS_MAX", 3)
+    values = copy_all(packing, 4)
+    while packing.harness.live():
+        limit = packing.n_writes + 1
+        packing.may_go_on = lambda limit=limit: packing.n_writes < limit
+        await packing.packer.empty(frozenset({JOURNAL}))
+    assert packing.n_writes > 1
+    assert packing.packer.moved_bytes == TOTAL_BYTES
+    packing.check(values)
+
+
+async def test_copy_during_a_move_follows_its_source(packing, monkeypatch):
+    monkeypatch.setattr(packing_driver, "ITEMS_MAX", 3)
+    monkeypatch.setattr(packing_driver, "KEYS_PER_REQUEST", 3)
+    write, values = packing._write, dict(VALUES)
+
+    def write_late(data):
+        packing._write = write
+        for key, value in VALUES.items():
+            for target in (b"!" + key, b"z" + key):
+                packing.copy(key, target)
+                values[target] = value
+        return write(data)
+
+    packing._write = write_late
+    await packing.packer.empty(frozenset({JOURNAL}))
+    assert (packing.harness.live(), packing.packer.moved_bytes) == (0, TOTAL_BYTES)
+    packing.check(values)
+
+
+async def test_joined_value_shares_with_its_parts(packing):
+    parts = list(VALUES)[2:5]
+    value, sources = (
+        b"".join(map(VALUES.get, parts)),
+        [(key, packing.state.map.find(key).sequence) for key in parts],
+    )
+    packing.harness.apply(
+        JoinRecord(
+            packing.harness.request(), 0, b"joined", b"", len(value), crc32c(value), tuple(sources), ANY
+        )
+    )
+    await packing.packer.empty(frozenset({JOURNAL}))
+    assert (packing.harness.live(), packing.packer.moved_bytes) == (0, TOTAL_BYTES)
+    assert b"".join(map(packing.bytes_of, packing.state.map.find(b"joined").extents)) == value
     packing.check(VALUES)

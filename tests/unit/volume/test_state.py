@@ -42,7 +42,8 @@ from blockstore.codec.messages import (
 )
 from blockstore.codec.messages import SnapshotRecord as SnapshotAnswer
 from blockstore.ids import ChunkId, DiskId, RequestId, SessionId, VolumeId
-from blockstore.volume.journal.state import ANCHORS_MAX, SNAPSHOTS_MAX, VIEWS_MAX, VolumeState, keys_of
+from blockstore.volume.journal.state import ANCHORS_MAX, SNAPSHOTS_MAX, VolumeState, keys_of
+from blockstore.volume.journal.views import ANONYMOUS, VIEWS_MAX
 
 VOLUME = VolumeId(7)
 JOURNAL = ChunkId(VOLUME, 1, 1)
@@ -430,10 +431,10 @@ def test_view_retains_versions_until_it_expires(harness: StateHarness) -> None:
     assert then is not None
     assert now is not None
     assert (then.size, now.size, harness.live()) == (10, 20, 30)
-    harness.state.extend_view(at, 7.0)
-    harness.state.expire_views(6.0)
+    harness.state.views.renew(at, ANONYMOUS, 4.0, 7.0)
+    harness.state.views.expire(6.0)
     assert harness.state.retains(at)
-    harness.state.expire_views(7.0)
+    harness.state.views.expire(7.0)
     assert not harness.state.retains(at)
     assert harness.state.history_to_purge
     harness.state.purge_some(b"", 100)
@@ -447,7 +448,7 @@ def test_view_limit_evicts_earliest_expiring_view(harness: StateHarness) -> None
         views.append(harness.state.open_view(until=100.0 - number))
     assert [harness.state.retains(at) for at in views[-2:]] == [False, True]
     assert all(harness.state.retains(at) for at in views[:-2])
-    harness.state.extend_view(views[-2], 200.0)
+    harness.state.views.renew(views[-2], ANONYMOUS, 0.0, 200.0)
     assert not harness.state.retains(views[-2]), "what has ended does not come back"
 
 
@@ -616,7 +617,7 @@ def test_expired_view_releases_its_versions(harness: StateHarness) -> None:
     harness.put(size=10)
     harness.state.open_view(until=5.0)
     harness.put(size=20)
-    harness.state.expire_views(5.0)
+    harness.state.views.expire(5.0)
     harness.put(size=30)
     harness.state.purge_some(b"", 10)
     assert harness.live() == 30

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from blockstore.client.reads.batch_read import FetchedVersion
 from blockstore.client.retry import ConflictRetry
-from blockstore.codec.messages import ABSENT, KeyPage, ListKeys
+from blockstore.codec.messages import ABSENT, NEW_READER, KeyPage, ListKeys
 from blockstore.config import StallSeconds
 from blockstore.errors import (
     BlockStoreError,
@@ -97,6 +97,16 @@ def _note_storage_key(node: InodeHandle, storage_key: bytes) -> None:
 
 async def _nothing() -> None:
     pass
+
+
+class ListedView(NamedTuple):
+    """The fields of `ListKeys` that keep the pages of a listing consistent."""
+
+    at: int
+    reader: int
+
+
+NO_VIEW, NEW_VIEW = ListedView(0, 0), ListedView(0, NEW_READER)
 
 
 class TreeAccess:
@@ -215,9 +225,7 @@ class TreeAccess:
         its change is reported, or the kernel would not be notified.
         """
         cache = self.inode_cache
-        request = ListKeys(
-            directory_prefix(directory), limit=limit, at=self.at, start=start, without_view=True
-        )
+        request = ListKeys(directory_prefix(directory), limit=limit, at=self.at, start=start)
         load, added = cache.begin(), dict[bytes, VersionedInode]()
         try:
             page = await self.session.fetch_page(request, TIMEOUT_SECONDS)
@@ -327,29 +335,28 @@ class TreeAccess:
     async def list_names(
         self,
         directory: int,
-        at: int,
+        view: ListedView,
         start: bytes,
         *,
         limit: int = PAGE_NAMES,
-        without_view: bool = False,
         recalls: bool = False,
-    ) -> tuple[list[tuple[bytes, Inode, bytes]], int, bytes]:
+    ) -> tuple[list[tuple[bytes, Inode, bytes]], ListedView, bytes]:
         """Fetch one page of a directory.
 
-        `without_view` means that the caller will not continue at the returned sequence. With `recalls`, the
-        listing includes the files whose creation another mount has deferred.
+        `view` is `NO_VIEW`, `NEW_VIEW` or the result of the previous page. With `recalls`, the listing
+        includes the files whose creation another mount has deferred.
 
         Returns:
-            The entries as (name, inode, inode key), the sequence at which they were read, and the start of
+            The entries as (name, inode, inode key), the view from which they were read, and the start of
             the next page, which is empty after the last page.
         """
-        prefix = directory_prefix(directory)
+        prefix, at = directory_prefix(directory), view.at
         if any(key.startswith(prefix) for key in self.batches.pending.inodes):
             await self.batches.drain()
         load = self.inode_cache.begin(at, prefix)
         seen: list[tuple[bytes, VersionedInode]] = []
         try:
-            request = ListKeys(prefix, limit=limit, at=at or self.at, start=start, without_view=without_view)
+            request = ListKeys(prefix, limit=limit, at=at or self.at, start=start, reader=view.reader)
             if recalls and self.leases.mount and not self.leases.is_leased(directory):
                 page = await self._fetch_revealed_page(directory, request)
             else:
@@ -363,7 +370,8 @@ class TreeAccess:
         finally:
             # Later pages show the past, and a batched change must not be built on an outdated version.
             self.inode_cache.end(load, () if at and self.stored_by_fsync else seen)
-        return await self._fetch_listed_inodes(prefix, seen), page.at, page.next if page.more else b""
+        entries = await self._fetch_listed_inodes(prefix, seen)
+        return entries, ListedView(page.at, page.reader), page.next if page.more else b""
 
     async def _fetch_listed_inodes(
         self, prefix: bytes, seen: Sequence[tuple[bytes, VersionedInode]]

@@ -192,9 +192,7 @@ class FileLocator:
             self._is_scan_intact = True
             for search in self._searches:
                 search.has_whole_scan = True
-        request = ListKeys(
-            _ENTRIES_START, limit=PAGE_NAMES, at=self._access.at, start=start, without_view=True
-        )
+        request = ListKeys(_ENTRIES_START, limit=PAGE_NAMES, at=self._access.at, start=start)
         page = await self._access.session.fetch_page(request, TIMEOUT_SECONDS)
         storage_keys = _find_storage_keys((entry.key, entry.meta) for entry in page.entries)
         self._ledger.replace_range(start, page.next if page.more else _ENTRIES_END, storage_keys)

@@ -14,7 +14,7 @@ from blockstore.gateway.fuse import cookies
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.nodes import BY_TIME, SNAPSHOTS, FuseNode
 from blockstore.gateway.fuse.cache.open_file import OpenFile
-from blockstore.gateway.fuse.cache.tree_access import PAGE_NAMES
+from blockstore.gateway.fuse.cache.tree_access import NEW_VIEW, NO_VIEW, PAGE_NAMES
 from blockstore.gateway.fuse.handlers.snapshot_directories import SnapshotDirectories
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.state import ATTRIBUTE_CACHE_NANOSECONDS, HandlerTable, MountState
@@ -41,7 +41,7 @@ class DirectoryHandle:
         self.node = node
         self.names: list[ListedEntry] = []
         self.deferred: dict[bytes, OpenFile[FuseNode]] = {}  # files whose creation is deferred
-        self.at, self.start, self.is_begun = 0, b"", False
+        self.view, self.start, self.is_begun = NEW_VIEW, b"", False
 
     @property
     def is_complete(self) -> bool:
@@ -125,8 +125,8 @@ class ListingHandlers:
         if node.is_snapshot_list:
             listing.names += await self._snapshots.list_entries(node)
         else:
-            page, listing.at, listing.start = await node.access.list_names(
-                node.ino, listing.at, listing.start, recalls=not listing.is_begun
+            page, listing.view, listing.start = await node.access.list_names(
+                node.ino, listing.view, listing.start, recalls=not listing.is_begun
             )
             if not node.access.at:
                 self._state.small_files.note_listing(page)
@@ -179,7 +179,7 @@ class ListingHandlers:
         # Collect these first, or a file that is stored during the request could be in neither set.
         deferred = {} if node.access.at else self._state.deferred_in(node.ino)
         page, _, next_key = await node.access.list_names(
-            node.ino, 0, entry_key(node.ino, start), limit=limit, without_view=True, recalls=recalls
+            node.ino, NO_VIEW, entry_key(node.ino, start), limit=limit, recalls=recalls
         )
         if not node.access.at:
             self._state.small_files.note_listing(page)

@@ -14,7 +14,7 @@ from typing import NoReturn
 
 from blockstore.errors import BlockStoreError
 from blockstore.gateway.fuse.cache.batch_conflicts import format_path
-from blockstore.gateway.fuse.cache.tree_access import TreeAccess
+from blockstore.gateway.fuse.cache.tree_access import NO_VIEW, TreeAccess
 from blockstore.gateway.fuse.state import MountState
 from blockstore.models.tree import ROOT, Inode, entry_key, inode_key
 
@@ -139,7 +139,7 @@ async def _search_subtree(access: TreeAccess, top: int, numbers: Collection[int]
 async def _fetch_entries(access: TreeAccess, directory: int) -> AsyncGenerator[tuple[bytes, Inode]]:
     start = b""
     while True:
-        entries, _, start = await access.list_names(directory, 0, start, without_view=True)
+        entries, _, start = await access.list_names(directory, NO_VIEW, start)
         for name, inode, _ in entries:
             yield entry_key(directory, name), inode
         if not start:

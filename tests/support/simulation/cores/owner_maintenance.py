@@ -78,7 +78,7 @@ class SimMaintenance:
             is_purged = await self._purge()
             now = node.now()
             core.end_idle_grants(now)
-            self._state.expire_views(now)
+            self._state.views.expire(now)
             core.drop_dead(
                 self._needed_chunks(), now, runs_too=not self._n_writing and not self._checkpoints.merged
             )

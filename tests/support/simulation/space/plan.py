@@ -40,6 +40,7 @@ VARIED_SETTINGS = (
     "CHECKPOINT_JOURNAL_CHUNKS",
 )  # fmt: skip
 SEEDS_TO_ONE_WITH_DEVICES, DEVICES_IN = 3, 2
+SEEDS_TO_TWO_WITH_SHARING, SHARING_IN, SHARING_WEIGHT = 5, (2, 4), 0.75
 CAPACITY_CHANGES = ("remove", "policy")
 """These faults would change the usable share at a time that the clients do not know."""
 
@@ -92,7 +93,7 @@ def draw_space_plan(seed: int) -> SpacePlan:
     drawn["SESSION_IDLE_SECONDS"] = rng.choice((6.0, 120.0, 120.0))
     later = random.Random(f"more space {seed}")  # Recorded seeds depend on the draws of `rng`.
     drawn["TIMERS"] = derive_timers(later.choice((0.5, 1.0, 1.0, 1.5)), later.choice((6.0, 10.0, 10.0)))
-    return SpacePlan(
+    plan = SpacePlan(
         policy,
         disk_bytes=tuple(int(rng.uniform(1, spread) * DISK_BYTES_MIN) // DIVISOR for _ in range(n_nodes)),
         disk_bytes_per_second=rng.choice((500e6, 2e9)) / DIVISOR,
@@ -117,3 +118,13 @@ def draw_space_plan(seed: int) -> SpacePlan:
             faults, faults=tuple(fault for fault in faults.faults if fault.kind not in CAPACITY_CHANGES)
         ),
     )
+    return _with_sharing(plan) if seed % SEEDS_TO_TWO_WITH_SHARING in SHARING_IN else plan
+
+
+def _with_sharing(plan: SpacePlan) -> SpacePlan:
+    """Give most of the space to a bucket with copies, whose listings have several pages."""
+    others = (
+        replace(volume, weight=round(volume.weight * (1 - SHARING_WEIGHT), 3)) for volume in plan.volumes
+    )
+    volumes = (*others, VolumePlan("sharing", SHARING_WEIGHT, 0, is_idle=False))
+    return replace(plan, volumes=volumes, settings=plan.settings | {"PAGE_KEYS": 100})

@@ -27,11 +27,16 @@ from tests.support.simulation.space.buckets import FilledBucket
 from tests.support.simulation.space.devices import FilledDevice
 from tests.support.simulation.space.plan import SpacePlan, draw_space_plan
 from tests.support.simulation.space.scale import scaled_down
+from tests.support.simulation.space.sharing import SharingBucket
 from tests.support.simulation.space.volume import FilledVolume, SpaceClients
 from tests.support.simulator.scheduler import run_simulated
 from tests.support.simulator.world import SimulatedWorld, TraceListener
 
-VOLUME_KINDS: dict[str, type[FilledVolume]] = {"bucket": FilledBucket, "device": FilledDevice}
+VOLUME_KINDS: dict[str, type[FilledVolume]] = {
+    "bucket": FilledBucket,
+    "device": FilledDevice,
+    "sharing": SharingBucket,
+}
 WRITTEN_SHARE = 0.3
 """The part of the capacity that is written before the faults. Half as much follows them."""
 PACED_SHARE_PER_SECOND = 0.01

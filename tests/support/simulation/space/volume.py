@@ -1,7 +1,7 @@
 """What all kinds of volumes in a space seed share: snapshots, clones, the budget and the verdict on errors.
 
 Live bytes come from the clients' own model, never from the store. They include the limits in
-docs/design/space.md: a clone keeps all that was live at its creation, and some garbage.
+docs/design/space.md: a chunk that a clone and its source both read may keep its garbage.
 """
 
 from __future__ import annotations
@@ -82,10 +82,13 @@ class SpaceClients:
             if rng.random() < self.plan.cancel_share:
                 scope.deadline = began + rng.uniform(0, rng.choice((0.005, 0.05, 0.5)))
             yield
-            self.written_bytes += n_bytes
-            self.counts["writes"] += 1
-            self.counts["writes under the invariant"] += self.oracle.applies_since(began)
+            self.count_write(n_bytes, began)
         self.counts["canceled writes"] += scope.cancelled_caught
+
+    def count_write(self, n_bytes: int, began: float) -> None:
+        self.written_bytes += n_bytes
+        self.counts["writes"] += 1
+        self.counts["writes under the invariant"] += self.oracle.applies_since(began)
 
     async def insist(self, description: str, operation: Callable[[], Awaitable[T]]) -> T:
         """Repeat an idempotent operation until it succeeds."""
