@@ -238,13 +238,6 @@ class ClusterSession:
             self.learn(await self.retry(lambda: self.fetch_view("", deadline), deadline))
         return self.level >= level
 
-    async def require_level(self, level: int, feature: str, timeout: TimeLimit) -> None:
-        """Raise InvalidRequest unless every node has the feature level that `feature` needs."""
-        if not await self.supports_level(level, timeout):
-            raise InvalidRequest(
-                f"A node runs an older release that does not support {feature}. Upgrade all nodes first."
-            )
-
     def learn(self, view: View) -> None:
         """Update the cached view. Ignore a view that is outdated or belongs to another cluster.
 

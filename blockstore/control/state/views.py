@@ -59,7 +59,7 @@ from blockstore.codec.files.control_record import (
 from blockstore.codec.messages import NO_GUARD, ArchiveView, NodeView, VolumeView
 from blockstore.control.state.indexes import CloneIndex, RecordIndex, VolumeIndex
 from blockstore.control.state.machine import ControlState, VersionedValue
-from blockstore.errors import InvalidRequest, NotFound
+from blockstore.errors import NotFound
 from blockstore.ids import DiskId, NodeId, VolumeId
 
 R = TypeVar("R", bound=ControlRecord)
@@ -467,25 +467,6 @@ class Views:
         cluster until it is upgraded, so it does not count (`codec/feature_level.py`).
         """
         return self.cached(_common_level, ("node/",))
-
-    def require_level(self, level: int, feature: str, alternative: str = "") -> None:
-        """Raise InvalidRequest unless all members have the feature level that `feature` needs.
-
-        `alternative` tells the operator what to do instead of upgrading.
-        """
-        if self.common_level() < level:
-            advice = (
-                f"Upgrade all nodes first, or {alternative}" if alternative else "Upgrade all nodes first"
-            )
-            raise InvalidRequest(
-                f"{self.describe_older_nodes(level)} that does not support {feature}. {advice}."
-            )
-
-    def describe_older_nodes(self, level: int) -> str:
-        """Return a clause that names the nodes below a feature level."""
-        old = [str(node.node) for node in self.nodes() if node.level < level]
-        subject = f"Node {old[0]} runs" if len(old) == 1 else f"Nodes {', '.join(old)} run"
-        return f"{subject} an older release"
 
     def disks(self) -> tuple[DiskRecord, ...]:
         return self._all("disk/", DiskRecord)
