@@ -34,6 +34,7 @@ SECTIONS = {
     "volumes": "many_volumes:measure",
     "growth": "volume_growth:measure",
     "memory": "memory:measure",
+    "shared_space": "shared_space:measure",
     "embedded": "builtin:measure_embedded",
     "training": "training_rates:measure",
     "routes": "read_routes:measure",
@@ -46,7 +47,10 @@ SECTIONS = {
     "backups": "builtin:measure_backups",
     "backup_snapshots": "backup_snapshots:measure",
 }
-SUBSECTIONS = {"ceph_encrypted", "ceph_link", "ceph_aged", "growth", "scaling", "workday", "backup_snapshots"}
+SUBSECTIONS = {
+    "ceph_encrypted", "ceph_link", "ceph_aged", "growth", "shared_space", "scaling", "workday",
+    "backup_snapshots",
+}  # fmt: skip
 DIAGNOSTIC_COLUMNS = {
     "Slowest / fastest", "Control plane commits", "For idle volumes that did not move", "Volumes per node",
     "Throttled periods by daemon",
