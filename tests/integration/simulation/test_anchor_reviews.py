@@ -145,13 +145,23 @@ def test_clone_of_a_clone_that_is_being_created_keeps_its_data(monkeypatch):
     run_aged(script, GiB, REST_FACTOR=0)
 
 
-def test_clone_after_a_crash_does_not_start_from_released_chunks():
+def test_clone_after_a_crash_does_not_start_from_released_chunks(monkeypatch):
+    evacuate, is_released = AnchorReviewer.evacuate, trio.Event()
+
+    async def evacuate_and_stop(*args):
+        await evacuate(*args)
+        monkeypatch.setattr(AnchorReviewer, "evacuate", evacuate)
+        is_released.set()
+        await trio.sleep_forever()
+
     async def script(case, capacity):
         family = await Family(case).create(capacity, "clone")
         await family.keep("clone", lambda index: index % 10 == 0)
         await family.snapshot("clone")
         await case.service("clone").maintenance.checkpoint()
-        await family.verify(0.5)
+        monkeypatch.setattr(AnchorReviewer, "evacuate", evacuate_and_stop)
+        await is_released.wait()
+        restart_all(case)
         await (await family.aged.open("clone")).clone("s", "nested")
         family.models["nested"] = list(family.models["clone"])
         await family.verify(0.5)

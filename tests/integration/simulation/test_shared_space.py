@@ -63,7 +63,6 @@ def test_policy_change_keeps_copies_shared(crashes):
         await write_files(tree, {number: f"/0/{number}" for number in range(100)})
         for copy in range(1, 17):
             await copy_path(tree, "/0", f"/{copy}")
-        assert (await tree.facts())["live_bytes"] == 100 * FILE_BYTES
         before = count_used_bytes(case)
         await case.store.change_policy("tree", pin_stored_domain("ec(2,1)", 3))
         for _ in range(3 * crashes):
@@ -73,6 +72,7 @@ def test_policy_change_keeps_copies_shared(crashes):
         await trio.sleep(30)
         assert not (await tree.facts())["bytes_of_former_policy"]
         assert count_used_bytes(case) < 1.25 * before
+        assert (await tree.facts())["live_bytes"] == 100 * FILE_BYTES
         await check_files(tree, ("/0", "/7", "/16"), range(100))
 
     run_aged(script, 720 * MiB, n_nodes=3)
@@ -137,15 +137,15 @@ def test_store_fills_beside_a_clone_that_has_deleted_its_data(cloned_share, dele
 def test_put_succeeds_after_rmtree_on_a_full_store():
     async def script(case, capacity):
         tree = await case.store.create_file_tree("tree")
-        await write_files(tree, {number: f"/old/{number}" for number in range(450)})
+        await write_files(tree, {number: f"/old/{number}" for number in range(900)})
         bucket, _ = await fill(case.store)
-        assert len(await tree.scandir("/old")) == 450
+        assert len(await tree.scandir("/old")) == 900
         await tree.rmtree("/old")
         with trio.fail_after(10):
             for number in range(200):
                 await bucket.put(f"new/{number}", content_of(number))
 
-    run_aged(script, GiB)
+    run_aged(script)
 
 
 @pytest.mark.parametrize("listing", ["finished", "abandoned", "advancing"])
