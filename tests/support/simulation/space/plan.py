@@ -41,6 +41,8 @@ VARIED_SETTINGS = (
 )  # fmt: skip
 SEEDS_TO_ONE_WITH_DEVICES, DEVICES_IN = 3, 2
 SEEDS_TO_TWO_WITH_SHARING, SHARING_IN, SHARING_WEIGHT = 5, (2, 4), 0.75
+CHEAPER_POLICIES = {"replicated(3)": ("replicated(2)", "ec(2,1)"), "replicated(2)": ("ec(2,1)",)}
+"""The policies that a bucket with copies may change to."""
 CAPACITY_CHANGES = ("remove", "policy")
 """These faults would change the usable share at a time that the clients do not know."""
 
@@ -127,4 +129,6 @@ def _with_sharing(plan: SpacePlan) -> SpacePlan:
         replace(volume, weight=round(volume.weight * (1 - SHARING_WEIGHT), 3)) for volume in plan.volumes
     )
     volumes = (*others, VolumePlan("sharing", SHARING_WEIGHT, 0, is_idle=False))
-    return replace(plan, volumes=volumes, settings=plan.settings | {"PAGE_KEYS": 100})
+    policies = plan.policy, *CHEAPER_POLICIES.get(plan.policy, ())
+    has_drain = all(len(plan.disk_bytes) > Policy.parse(policy).n for policy in policies)
+    return replace(plan, volumes=volumes, has_drain=has_drain, settings=plan.settings | {"PAGE_KEYS": 100})

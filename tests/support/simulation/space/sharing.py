@@ -17,13 +17,12 @@ import trio
 from blockstore.admin.stored_policy import pin_stored_domain
 from blockstore.errors import AlreadyExists, NotFound
 from blockstore.ids import MiB
-from tests.support.simulation.space.plan import VolumePlan
+from tests.support.simulation.space.plan import CHEAPER_POLICIES, VolumePlan
 from tests.support.simulation.space.scale import DIVISOR
 from tests.support.simulation.space.volume import FilledVolume, KeptState, SpaceClients
 
 POOL = random.Random(2).randbytes(MiB)
 SIZES = MiB // 2 // DIVISOR, 6 * MiB // DIVISOR
-CHEAPER_POLICIES = {"replicated(3)": ("replicated(2)", "ec(2,1)"), "replicated(2)": ("ec(2,1)",)}
 GENERATIONS_MAX = 3
 OBJECTS_MAX = 1_200
 
