@@ -57,6 +57,9 @@ T = TypeVar("T")
 SCAN_SECONDS = 1.0
 BALANCE_SECONDS = 30.0
 """Interval between checks of disk usage."""
+FOLLOW_UP_SECONDS = 5.0
+"""The interval while a fragment can move. A round moves only the volume's share of the excess, although the
+other volumes may have nothing to move."""
 TASKS_PER_DISK = 2
 """Concurrent repairs per target disk and volume, so that one reads while the other writes."""
 TASKS_MAX = 32
@@ -226,7 +229,8 @@ class RepairDriver:
 
     def next_inspection_at(self) -> float:
         """Return when `inspect` is due even if the cluster does not change."""
-        return self._examiner.next_due_at(self._disk_states().active)
+        due_at = self._examiner.next_due_at(self._disk_states().active)
+        return min(due_at, self._services.clock.now() + FOLLOW_UP_SECONDS) if self.can_rebalance else due_at
 
     def _has_feasible_task(self) -> bool:
         """Return True if a responsive disk could take one of the first waiting repairs."""
@@ -485,6 +489,8 @@ class RepairDriver:
         elif await self._check_failback(local_replica_disks(loads, loads)):
             return
         self._round = self._plan_round(loads)
+        if self.can_rebalance:
+            self._balance_at = min(self._balance_at, now + FOLLOW_UP_SECONDS)
         if self._round.moves:
             text = (
                 f"Rebalancing volume {self._volume} onto emptier disks (fragments to move: "

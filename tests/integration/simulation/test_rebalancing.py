@@ -133,3 +133,31 @@ def test_hibernating_volumes_even_out_unequal_nodes_and_report_the_rest() -> Non
             assert await buckets[number % len(buckets)].get(f"v{number}", timeout=20.0) == VALUE
 
     run("replicated(3)", 3, script, SMALL_DISKS)
+
+
+@pytest.mark.parametrize("is_in_use", [False, True])
+def test_small_volume_moves_promptly_beside_one_that_cannot(is_in_use: bool) -> None:
+    async def read(bucket: aio.Bucket) -> None:
+        while True:
+            assert await bucket.get("v0", timeout=20.0) == VALUE
+            await trio.sleep(0.5)
+
+    async def script(case: SimScenario) -> None:
+        small = await case.store.create_bucket("small", policy="replicated(1)")
+        for bucket, n_values in ((case.bucket, 450), (small, 80)):
+            for number in range(n_values):
+                await bucket.put(f"v{number}", VALUE)
+        await trio.sleep(5)
+        for sim_node in case.cluster.nodes:
+            limit_disk(sim_node, DISK, 54 * MiB)
+            await restart(case, sim_node)
+        shares = [share for (share,) in await utilizations(case)]
+        assert max(shares) - min(shares) > 0.1
+        async with trio.open_nursery() as nursery:
+            if is_in_use:
+                nursery.start_soon(read, small)
+            await trio.sleep(120)  # One regular round, and at most one more below.
+            await check_rest(case, "balanced")
+            nursery.cancel_scope.cancel()
+
+    run("replicated(3)", 3, script, SMALL_DISKS | {"BALANCE_SECONDS": 150.0})

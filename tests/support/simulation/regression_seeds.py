@@ -96,6 +96,10 @@ SPACE_SEEDS: dict[int, RecordedBug] = {
         ("retained_bases_are_never_merged",),
     ),
     88: RecordedBug("A clone froze its source's garbage, and later puts failed.", ("clone_freezes_garbage",)),
+    2011: RecordedBug(
+        "Rebalancing took minutes, because a small volume moved only its share of the excess every 30 s.",
+        ("rebalancing_has_no_follow_up", "hibernation_ends_rebalancing"),
+    ),
     160578621: RecordedBug(
         "On unequal disks, rebalancing forever moved the journal chunk that had recorded its last move.",
         ("rebalancing_chases_its_journal",),
