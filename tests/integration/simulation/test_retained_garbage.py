@@ -44,7 +44,11 @@ def test_put_after_deleting_snapshots_waits_for_their_purge(delay_seconds):
             for number in itertools.count():
                 await bucket.put("value", value)
                 await bucket.snapshot(f"s{number}")
-        await trio.sleep(10 + delay_seconds)
+        await trio.sleep(10)
+        with suppress(NoSpace):  # Take what background work has freed since.
+            for number in itertools.count():
+                await bucket.put(str(number), value)
+        await trio.sleep(delay_seconds)
         for number in range(10):
             await bucket.delete_snapshot(f"s{number}")
         await bucket.put("value", value[::-1])
