@@ -25,8 +25,8 @@ from blockstore.chunk.forwarding import ForwardingPolicy
 from blockstore.chunk.node_table import address_in
 from blockstore.client.exact_policies import with_exact_policies
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.feature_level import LEVEL, LEVEL_MIN, UPGRADE_PROCEDURE, describe_outdated
-from blockstore.codec.messages import FetchView, View, VolumeView
+from blockstore.codec.feature_level import LEVEL, LEVEL_MIN, RELEASE_MIN, UPGRADE_PROCEDURE, describe_outdated
+from blockstore.codec.messages import FetchView, Status, View, VolumeView
 from blockstore.codec.wire.general_messages import Request, check_fields, check_response
 from blockstore.config import read_switch
 from blockstore.errors import (
@@ -455,6 +455,11 @@ class ClusterSession:
             reply = with_exact_policies(check_response(message, response.message))
             if isinstance(reply, View):
                 self.learn(reply)
+            if isinstance(reply, View | Status) and (reply.level or 0) < LEVEL_MIN:
+                # The cluster ignores this node, so its state is frozen.
+                outdated = Unavailable(f"The node runs a release before {RELEASE_MIN}.")
+                attempts.add(address, outdated)
+                raise outdated
             self._prefer(address)
             return reply
 

@@ -232,7 +232,16 @@ class FakeStore:
             case m.FetchStatus():
                 views = tuple(volume.view() for volume in self.volumes.values())
                 return m.Status(
-                    "fake", self.revision, self.leader, 1, self.statuses, views, (), "All is well.", 0
+                    "fake",
+                    self.revision,
+                    self.leader,
+                    1,
+                    self.statuses,
+                    views,
+                    (),
+                    "All is well.",
+                    0,
+                    level=LEVEL,
                 )
             case m.CreateCredential(name, role, fingerprint):
                 if name in self.credentials:

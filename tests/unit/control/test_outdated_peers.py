@@ -69,3 +69,20 @@ async def test_client_refuses_an_older_cluster_but_passes_over_a_late_node(autoj
         outdated.add(3)
         with pytest.raises(Unavailable):  # The cluster was new enough, so another node may respond later.
             await session.fetch_view("", cluster.clock.now() + 5)
+
+
+@pytest.mark.parametrize("level", [None, LEVEL_MIN - 1])
+async def test_client_does_not_take_the_status_from_a_late_node(autojump_clock, monkeypatch, level):
+    async with sim_cluster(3) as cluster:
+        caller = TrioCaller(cluster.network.as_peer(ADMIN, "admin"), cluster.clock)
+        addresses, call = [each.address for each in cluster.machines.values()], TrioCaller.call
+
+        async def call_with_level(self, address, *args):
+            response = await call(self, address, *args)
+            if address.endpoint == addresses[0].endpoint:
+                response.message = replace(response.message, level=level)
+            return response
+
+        monkeypatch.setattr(TrioCaller, "call", call_with_level)
+        session = ClusterSession(caller, addresses, random.Random(1))
+        assert (await session.control(FetchStatus(), cluster.clock.now() + 5)).level == LEVEL
