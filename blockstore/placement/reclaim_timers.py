@@ -21,6 +21,8 @@ class ReclaimTimers:
     state_fresh: float
     """A write waits for the next exchange if the last response is this much older than the write."""
     replan: float
+    notice: float
+    """How long a refusal waits for the offer of another node, which has just deleted something."""
     takeover_delay: float
     """Takeovers count as an offer after this time. Each offer postpones the refusals of a full store."""
     pending_max: float
@@ -51,6 +53,7 @@ class ReclaimTimers:
 
     def __post_init__(self) -> None:
         assert self.urgent_exchange < self.state_fresh < self.contender, "a writer must count as a contender"
+        assert 2 * self.urgent_exchange < self.notice, "a plan and its offer must precede a refusal"
         assert self.idle_exchange + self.exchange_max < self.offer, "a slow exchange must not end a lease"
         assert self.takeover_delay + self.replan + self.idle_exchange < self.offer_grace, "offers come first"
         assert self.offer_grace < self.failed_passes < self.failed_victim, "a failing volume must give way"
@@ -68,6 +71,7 @@ def derive_timers(beat: float = 1.0, patience: float = STALL_SECONDS_MAX) -> Rec
         exchange_max=4 * beat,
         state_fresh=beat / 4,
         replan=beat / 2,
+        notice=beat / 8,
         takeover_delay=beat,
         pending_max=6 * patience,
         overdue=beat,

@@ -79,6 +79,8 @@ class SpacePressure:
         self.states: dict[DiskId, SpaceState] = {}
         self.current: ReclaimPass | None = None
         """The pass that runs or waits for its leases."""
+        self.has_peers = False
+        """Whether other nodes can own volumes."""
         self.takeovers = PendingWork(TIMERS.takeover_delay)
         """Volumes that are being taken over may have garbage, but cannot make plans yet."""
         self._rebalancing = PendingWork()
@@ -128,8 +130,9 @@ class SpacePressure:
         """
         disks = self.short.intersection(need.disks)
         disks = disks & full if need.is_refused else disks - full
+        noticed_at = since + self.has_peers * TIMERS.notice
         if need.is_refused and any(
-            min(self._planned_at, self._heard_at.get(disk, since)) < since for disk in disks
+            self._planned_at < since or self._heard_at.get(disk, noticed_at) < noticed_at for disk in disks
         ):
             return False
         if any(self.is_blocked(disk, since, full) for disk in disks):

@@ -19,6 +19,7 @@ from blockstore.config import STALL_SECONDS_MAX
 from blockstore.errors import BlockStoreError, Busy
 from blockstore.ids import DiskId, MiB, NodeId, VolumeId
 from blockstore.placement.reclaim_timers import TIMERS
+from blockstore.placement.topology import Topology
 from blockstore.runtime.deadlines import Attempt
 from blockstore.runtime.interfaces import Address, Clock, Network, RpcResponse
 from blockstore.volume.chunks.pressure import (
@@ -93,8 +94,8 @@ class SpaceCoordinator:
         self._waiting_bytes = 0
         self._peers: dict[Address, _PeerExchange] = {}
         self._changed = trio.Event()
-        self._is_running = False
-        self._topology: object = None
+        self._is_running = self._is_plan_urgent = False
+        self._topology: Topology | None = None
         self._plan_at = self._written_at = -math.inf
 
     def attach(self, nursery: trio.Nursery, count_takeovers: Callable[[], int]) -> None:
@@ -109,10 +110,11 @@ class SpaceCoordinator:
             self.plan_soon()
             self._start_if_needed()
 
-    def set_topology(self, topology: object) -> None:
+    def set_topology(self, topology: Topology) -> None:
         """Plan again if the disks have changed, because rebalancing may now relieve the full ones."""
         if topology is not self._topology:
             self._topology = topology
+            self.pressure.has_peers = len({disk.node for disk in topology.disks}) > 1
             self.plan_soon()
 
     def _start_if_needed(self) -> None:
@@ -134,6 +136,13 @@ class SpaceCoordinator:
     def plan_soon(self) -> None:
         self._plan_at = -math.inf
         self._changed.set()
+
+    def on_committed(self) -> None:
+        """Plan shortly if writes are being refused, because the change may have made garbage."""
+        if any(state.is_full and not state.expects_reclaiming for state in self.pressure.states.values()):
+            self._plan_at = min(self._plan_at, self._clock.now() + TIMERS.urgent_exchange)
+            self._is_plan_urgent = True
+            self._changed.set()
 
     # --- writes
 
@@ -228,13 +237,16 @@ class SpaceCoordinator:
                 await self._plan()
             self._start_pass()
             self._admit_waiting()
-            with trio.move_on_after(self._exchange()):
+            interval = self._exchange()
+            if self._is_plan_urgent:
+                interval = min(interval, TIMERS.urgent_exchange)
+            with trio.move_on_after(interval):
                 await self._changed.wait()
         self._is_running = False
 
     async def _plan(self) -> None:
         began, plans = self._clock.now(), list[ReclaimPlan]()
-        self._plan_at = began + TIMERS.replan
+        self._plan_at, self._is_plan_urgent = began + TIMERS.replan, False
         self.pressure.takeovers.observe(began, is_pending=self._count_takeovers() > 0)
         for n_asked, volume in enumerate(list(self._volumes), 1):
             if volume in self._volumes:

@@ -597,6 +597,8 @@ class VolumeService:
             """Release the payload, note a new snapshot with the authorizer, and answer the call."""
             call.payload.release()
             self.memory.finish_write(queued_bytes)
+            if self._services.space.pressure.short:
+                self._services.space.on_committed()
             if isinstance(result, SnapshotRecord) and isinstance(message.op, SnapshotCreate):
                 self._authorizer.on_taken(
                     call.peer, message.request.session, result, self._services.clock.now()

@@ -148,6 +148,23 @@ def test_put_succeeds_after_rmtree_on_a_full_store():
     run_aged(script)
 
 
+@pytest.mark.parametrize("delay_seconds", [0.0, 0.3, 0.6])
+def test_put_waits_for_garbage_that_another_node_has_just_made(delay_seconds):
+    async def script(case, capacity):
+        aged = await AgedVolume(case.store, "bucket", 0.9 * capacity).create()
+        bucket, _ = await fill(case.store)
+        assert case.service("aged").record.owner != case.service("filler").record.owner
+        await trio.sleep(10 + delay_seconds)
+        with suppress(NoSpace):
+            for number in itertools.count():
+                await bucket.put(f"more/{number}", content_of(number))
+        await aged.volume.delete_many(map(str, range(len(aged.starts))))
+        for number in range(100):
+            await bucket.put(f"new/{number}", content_of(number))
+
+    run_aged(script, 720 * MiB, n_nodes=3)
+
+
 @pytest.mark.parametrize("listing", ["finished", "abandoned", "advancing"])
 def test_write_waits_only_for_a_view_that_nobody_renews(listing, monkeypatch):
     monkeypatch.setattr(reading, "PAGE_KEYS", 100)
