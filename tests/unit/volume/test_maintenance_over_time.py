@@ -102,7 +102,7 @@ async def test_rebalancing_stops_at_equal_utilization(autojump_clock, nursery, m
     monkeypatch.setattr(config, "DISK_RESERVE_BYTES_MIN", 0)
     for _ in range(20):
         await owner.driver._balance(nursery, disk_states(1, 2, 3, 4))
-        await trio.sleep(1)
+        await trio.sleep(repair.FOLLOW_UP_SECONDS / 20)  # One round, in which no new usage is reported.
     moved = [entry for _, entry in owner.table.entries() if 4 in entry.placement.disks]
     assert len(moved) == 1, "10 MiB more make it as full as the others"
 
