@@ -36,6 +36,7 @@ from blockstore.volume.journal.owner_context import OwnerContext
 from blockstore.volume.maintenance.anchors import ASKED_CHUNKS_MAX
 from blockstore.volume.maintenance.census_driver import SURVEY_POLL_SECONDS, CensusTaker, is_worth_a_scan
 from blockstore.volume.maintenance.owner_calls import call_owner
+from blockstore.volume.maintenance.spans_driver import OwnerSpanMerger
 
 log = logging.getLogger("blockstore.volume")
 
@@ -51,7 +52,10 @@ class _Question(msgspec.Struct):
 
 
 class ForeignChunkReleaser:
-    def __init__(self, context: OwnerContext, checkpointer: Checkpointer, census: CensusTaker) -> None:
+    def __init__(
+        self, context: OwnerContext, checkpointer: Checkpointer, census: CensusTaker, spans: OwnerSpanMerger
+    ) -> None:
+        self._spans = spans
         self._context, self._services, self._state = context, context.services, context.state
         self._checkpointer, self._census, self._table = checkpointer, census, context.state.chunks
         self._question: _Question | None = None
@@ -100,14 +104,16 @@ class ForeignChunkReleaser:
                 question.answer = Failed.of(error)
 
     async def _prune(self, chunks: Sequence[ChunkId]) -> dict[ChunkId, int]:
-        """Remove the unreferenced chunks from the table, and return the distinct bytes in the others."""
+        """Remove the unreferenced chunks from the table, and return what leaving the others would copy."""
         n_bytes: dict[ChunkId, int] = {}
+        await self._spans.survey()
         async with aclosing(self._census.count(chunks)) as parts:
             async for part, census in parts:
                 self._check_not_being_cloned()  # The new clone's index may be older than the census.
                 for chunk in part:
                     if chunk in census.referenced_bytes:
-                        n_bytes[chunk] = max(1, census.find_distinct_bytes(chunk))
+                        copied_bytes = census.find_distinct_bytes(chunk) - self._spans.find_split_bytes(chunk)
+                        n_bytes[chunk] = max(1, copied_bytes)
                     elif self._table.foreign.pop(chunk, None) is not None:
                         self._needs_checkpoint = True
         return n_bytes
@@ -137,8 +143,11 @@ class ForeignChunkReleaser:
 
     # --- notices
 
+    def _count_freed_bytes(self) -> int:
+        return self._table.freed_foreign_bytes + self._spans.found_split_bytes
+
     def _has_news(self, *, is_urgent: bool) -> bool:
-        n_bytes = self._table.freed_foreign_bytes - self._reported_bytes
+        n_bytes = self._count_freed_bytes() - self._reported_bytes
         return (
             is_worth_a_scan(n_bytes, 0, is_urgent=is_urgent)
             and self._services.control.views.common_level() >= LEVEL_WITH_CHUNK_RELEASES
@@ -160,7 +169,7 @@ class ForeignChunkReleaser:
         if not self.may_hide_garbage:
             return
         n_bytes, clone = (
-            self._table.freed_foreign_bytes,
+            self._count_freed_bytes(),
             self._services.control.views.clone(self._state.volume),
         )
         is_complete = True

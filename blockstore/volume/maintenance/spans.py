@@ -63,6 +63,7 @@ class OverriddenSpan:
         self.blocks: dict[bytes, StoredVersion] = {}
         self.zeroed: dict[bytes, StoredVersion] = {}
         self.is_base_retained = False  # A snapshot or another volume would keep the old base.
+        self.is_base_shown = False  # A snapshot of this volume would.
         self.is_changed = False  # Some key was written after the newest snapshot.
         self.keeper = 0  # The oldest snapshot with the base, if deleting snapshots would free it.
         self.n_hidden = 0  # The blocks that override the base in that snapshot, and so in all of them.
@@ -149,7 +150,7 @@ def assemble_span(
             if not is_base_key(key) or version.size != SPAN_BYTES:
                 return None
             span = OverriddenSpan(key, version, is_short=is_short)
-            span.is_base_retained = is_retained
+            span.is_base_retained, span.is_base_shown = is_retained, index < len(keepers.sequences)
             span.keeper = keepers.sequences[index] if is_retained and not is_cloned else 0
         elif len(key) == BASE_KEY_BYTES + 1 and version.size in (0, BLOCK_BYTES):
             (span.blocks if version.size else span.zeroed)[key] = version
@@ -191,6 +192,8 @@ class SpanSurvey:
     def __init__(self, keepers: BaseKeepers, aged_sequence: int, *, may_grow: bool) -> None:
         self.gain_bytes = Counter[ChunkId]()
         """What merging the spans whose bases are in a chunk would free on short disks."""
+        self.split_bytes = Counter[ChunkId]()
+        """What leaving a chunk that another volume keeps would not copy, because its bases would be split."""
         self.due: list[bytes] = []
         self.has_spans_in_grace = False
         self.hidden_bytes = Counter[ChunkId]()
@@ -222,6 +225,8 @@ class SpanSurvey:
         self._n_bases[chunk] += 1
         if not span.is_base_retained:
             self.gain_bytes[chunk] += span.gain_bytes
+        elif not span.is_base_shown and span.should_split:
+            self.split_bytes[chunk] += span.gain_bytes
         elif span.hidden_bytes:
             self.hidden_bytes[chunk] += span.hidden_bytes
             push = heapq.heappush if len(self._hidden) < SPANS_MAX else heapq.heappushpop

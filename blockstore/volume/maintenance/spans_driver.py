@@ -62,7 +62,9 @@ class OwnerSpanMerger:
         self._early_packer: ValuePacker | None = None
         self._is_merging_early = False
         self._hidden_basis: tuple[int, int] | None = None  # The put bytes and the oldest rolling snapshot.
-        self._gain_bytes = Counter[ChunkId]()
+        self._gain_bytes, self._split_bytes = Counter[ChunkId](), Counter[ChunkId]()
+        self.found_split_bytes = 0
+        """The sum of all increases of `find_split_bytes`."""
         self.surveyed_at = -math.inf
         """When a survey last advanced."""
         self._context, self._services, self._state = context, context.services, context.state
@@ -89,6 +91,11 @@ class OwnerSpanMerger:
         self._follow_snapshots()
         return self._gain_bytes[chunk]
 
+    def find_split_bytes(self, chunk: ChunkId) -> int:
+        """Return the discarded bytes that leaving a shared chunk would not copy, as of the last survey."""
+        self._follow_snapshots()
+        return self._split_bytes[chunk]
+
     def _follow_snapshots(self) -> None:
         """Forget the gains after a snapshot, which keeps all bases. Its deletion then outdates the survey."""
         if self._state.newest_seen > self._surveyed_snapshot:
@@ -97,6 +104,7 @@ class OwnerSpanMerger:
 
     def _forget_gains(self) -> None:
         self._gain_bytes.clear()
+        self._split_bytes.clear()
         self._state.overridden_bytes = 0
 
     def _expire_soon(self) -> None:
@@ -176,7 +184,8 @@ class OwnerSpanMerger:
             states, start = await self._read_index(scan)
             survey.add(states, is_last=not start)
             self.surveyed_at = clock.now()
-        self._gain_bytes, self._due = survey.gain_bytes, survey.due
+        self.found_split_bytes += (survey.split_bytes - self._split_bytes).total()
+        self._gain_bytes, self._split_bytes, self._due = survey.gain_bytes, survey.split_bytes, survey.due
         state.lacks_merge_permit = not is_permitted
         self._expires_at = clock.now() + (GRACE_SECONDS if survey.has_spans_in_grace else math.inf)
         state.overridden_bytes = self._gain_bytes.total()
@@ -263,7 +272,7 @@ class OwnerSpanMerger:
         """Merge the spans whose bases are among `keys` and must leave `chunks`, at no extra write."""
 
         def must_move(span: OverriddenSpan) -> bool:
-            return not span.is_base_retained and any(part.chunk in chunks for part in span.base.extents)
+            return not span.is_base_shown and any(part.chunk in chunks for part in span.base.extents)
 
         if self._is_enabled:
             await self._merge(packer, list(filter(is_base_key, keys)), must_move)
@@ -314,6 +323,8 @@ class OwnerSpanMerger:
                 chunk = span.base.extents[0].chunk
                 if await self._read_index(partial(self._state.map.find, span.key)) == span.base:
                     self._expire_soon()
+                elif split := min(span.gain_bytes, self._split_bytes[chunk]):
+                    self._split_bytes[chunk] -= split
                 elif span.is_base_retained:
                     self._state.hidden_bytes = max(0, self._state.hidden_bytes - span.hidden_bytes)
                 elif gained := min(span.gain_bytes, self._gain_bytes[chunk]):

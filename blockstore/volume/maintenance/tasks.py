@@ -121,7 +121,7 @@ class VolumeMaintenance:
         self.spans = spans
         self.index = IndexReclaimer(tenure, checkpointer)
         self.repeats, self.anchors = RepeatSurveyor(tenure, census), AnchorReviewer(tenure)
-        self.foreign = ForeignChunkReleaser(tenure, checkpointer, census)
+        self.foreign = ForeignChunkReleaser(tenure, checkpointer, census, spans)
         self._surveyors = self.spans, self.repeats, self.index, self.foreign, self.anchors
         self._context, self._census = tenure, census
         self.segments = SegmentCollector(tenure)

@@ -31,9 +31,12 @@ class OwnWriters:
         writer = self._new_writer(self._records.grant_packed)
         return ValuePacker(self._context, writer, may_go_on, before_move=before_move)
 
-    def new_paced_packer(self, wait_for_space: Callable[[int], Awaitable[None]]) -> ValuePacker:
+    def new_paced_packer(
+        self, wait_for_space: Callable[[int], Awaitable[None]], before_move: BeforeMove
+    ) -> ValuePacker:
         """Create a packer that pauses only when a client's write would."""
-        packer = ValuePacker(self._context, self._new_writer(self._records.grant_packed), is_urgent=True)
+        writer = self._new_writer(self._records.grant_packed)
+        packer = ValuePacker(self._context, writer, is_urgent=True, before_move=before_move)
         packer.wait_for_space = wait_for_space
         return packer
 

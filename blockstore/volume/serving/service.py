@@ -316,7 +316,8 @@ class VolumeService:
             self._services.space.add(self.record.volume, self._reclaimer)
 
     def _new_paced_packer(self) -> ValuePacker:
-        self.maintenance.packers.append(self._writers.new_paced_packer(self._space.wait_to_copy))
+        merge = self.maintenance.spans.merge_moving
+        self.maintenance.packers.append(self._writers.new_paced_packer(self._space.wait_to_copy, merge))
         return self.maintenance.packers[-1]
 
     @property

@@ -2,7 +2,7 @@
 
 import itertools
 import random
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 import trio
@@ -14,7 +14,7 @@ from blockstore.ids import GiB, MiB
 from blockstore.objects import reading
 from blockstore.trees.copying import TreeCopy
 from tests.support.simulation.aging import POOL, AgedVolume, count_used_bytes, run_aged
-from tests.support.simulation.space.scale import DIVISOR
+from tests.support.simulation.space.scale import DIVISOR, SPAN_BYTES
 
 FILE_BYTES = MiB // DIVISOR
 
@@ -207,3 +207,32 @@ def test_put_succeeds_immediately_after_a_volume_is_deleted(n_nodes):
             await bucket.put(f"new/{number}", content_of(number))
 
     run_aged(script, 720 * MiB, n_nodes)
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+@pytest.mark.parametrize("has_snapshot", [False, True])
+def test_discards_in_a_cloned_device_free_parts_of_spans(is_full, has_snapshot):
+    async def script(case, capacity):
+        aged = await AgedVolume(case.store, "device", 0.45 * capacity).create()
+        await aged.snapshot("s")
+        await aged.clone("s", "clone")
+        await case.store.delete_block_device("aged", force=True)
+        clone, size = await case.store.block_device("clone", writable=True), len(aged.starts) * aged.unit
+        expected = bytearray(original := await clone.read(0, size))
+        if has_snapshot:
+            await clone.snapshot("kept")
+        other = (await fill(case.store))[0] if is_full else await case.store.create_bucket("other")
+        for start in range(SPAN_BYTES // 8, size, SPAN_BYTES):
+            await clone.discard(start, 7 * SPAN_BYTES // 8)
+            expected[start : start + 7 * SPAN_BYTES // 8] = bytes(7 * SPAN_BYTES // 8)
+        await clone.flush()
+        with pytest.raises(NoSpace) if has_snapshot else nullcontext():
+            for number in range(int((0.3 if is_full else 0.7) * capacity) // FILE_BYTES):
+                await other.put(f"new/{number}", content_of(number))
+        restart_all(case)
+        is_intact = await clone.read(0, size) == expected
+        assert is_intact
+        is_intact = not has_snapshot or await (await clone.at("kept")).read(0, size) == original
+        assert is_intact
+
+    run_aged(script)
