@@ -29,7 +29,7 @@ from blockstore.codec.messages import (
     ReviewAnchors,
 )
 from blockstore.errors import BlockStoreError, Busy, InvalidRequest
-from blockstore.ids import ChunkId, RequestId
+from blockstore.ids import ChunkId, RequestId, VolumeId
 from blockstore.placement.reclaim_timers import TIMERS
 from blockstore.volume.journal.checkpoint_driver import Checkpointer
 from blockstore.volume.journal.owner_context import OwnerContext
@@ -58,7 +58,7 @@ class ForeignChunkReleaser:
         self._spans = spans
         self._context, self._services, self._state = context, context.services, context.state
         self._checkpointer, self._census, self._table = checkpointer, census, context.state.chunks
-        self._question: _Question | None = None
+        self._questions: dict[VolumeId, _Question] = {}  # The latest of each base.
         self._asked = trio.Event()
         self._needs_checkpoint = False
         self._reported_bytes = 0
@@ -66,32 +66,34 @@ class ForeignChunkReleaser:
 
     @property
     def has_work(self) -> bool:
-        is_answering = self._question is not None and self._question.answer is None
-        return is_answering or self._has_news(is_urgent=False)
+        return self._find_unanswered() is not None or self._has_news(is_urgent=False)
+
+    def _find_unanswered(self) -> _Question | None:
+        return next((question for question in self._questions.values() if question.answer is None), None)
 
     # --- answers
 
     def respond(self, request: RequestId, op: ReleaseChunks, advanced_at: float) -> ChunkNeeds:
         """Start the work for a new request, or report on it. `advanced_at` is the owner's last progress."""
-        now, question = self._services.clock.now(), self._question
+        if not 0 < len(op.chunks) <= ASKED_CHUNKS_MAX or not STAY <= op.moving <= MOVE_TO_RESERVE:
+            raise InvalidRequest("Invalid request from a node: no or too many chunks, or an unknown manner.")
+        now, base = self._services.clock.now(), op.chunks[0].volume
+        question = self._questions.get(base)
         if question is None or question.request != request:
-            if len(op.chunks) > ASKED_CHUNKS_MAX or not STAY <= op.moving <= MOVE_TO_RESERVE:
-                raise InvalidRequest("Invalid request from a node: too many chunks, or an unknown manner.")
-            if question is not None and question.answer is None:
-                raise Busy("the clone is answering another request about its chunks")
-            question = self._question = _Question(request, op, now)
+            question = self._questions[base] = _Question(request, op, now)
             self._asked.set()
+        if question.answer is not None:
+            del self._questions[base]  # A repeated call starts again.
         if isinstance(question.answer, Failed):
-            self._question = None  # The next call starts again.
             raise question.answer.to_error()
         return ChunkNeeds(question.answer, now - max(question.asked_at, advanced_at))
 
     async def answer_questions(self, move: MoveForeign, checkpoint: Callable[[], Awaitable[None]]) -> None:
         """Work on one request at a time, until canceled."""
         while True:
-            await self._asked.wait()
-            self._asked, question = trio.Event(), self._question
-            assert question is not None
+            while (question := self._find_unanswered()) is None:
+                self._asked = trio.Event()
+                await self._asked.wait()
             try:
                 shared = [chunk for chunk in question.op.chunks if chunk in self._table.foreign]
                 if shared and question.op.moving != STAY:

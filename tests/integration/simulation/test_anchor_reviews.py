@@ -3,8 +3,9 @@
 import pytest
 import trio
 
+from blockstore.codec.messages import STAY, ReleaseChunks
 from blockstore.errors import Unavailable
-from blockstore.ids import GiB
+from blockstore.ids import ChunkId, GiB, RequestId, SessionId, VolumeId
 from blockstore.volume.journal.checkpoint_driver import Checkpointer
 from blockstore.volume.maintenance import anchors_driver, census_driver
 from blockstore.volume.maintenance.anchors_driver import AnchorReviewer
@@ -143,6 +144,23 @@ def test_clone_of_a_clone_that_is_being_created_keeps_its_data(monkeypatch):
         await family.verify(0.7)
 
     run_aged(script, GiB, REST_FACTOR=0)
+
+
+def test_two_bases_get_their_answers_from_one_clone():
+    async def script(case, capacity):
+        family = await Family(case).create(capacity, "clone")
+        releaser = case.service("clone").maintenance.foreign
+        requests = {
+            RequestId(SessionId(base), 1): ReleaseChunks((ChunkId(VolumeId(base), 1, 1),), STAY)
+            for base in (8, 9)
+        }
+        for expected in (None, (0,)):
+            for request, op in requests.items():
+                assert releaser.respond(request, op, 0.0).disk_bytes == expected
+                await trio.sleep(1)
+        await family.verify()
+
+    run_aged(script, GiB)
 
 
 def test_clone_after_a_crash_does_not_start_from_released_chunks(monkeypatch):

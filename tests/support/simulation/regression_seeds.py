@@ -100,6 +100,10 @@ SPACE_SEEDS: dict[int, RecordedBug] = {
         "Rebalancing took minutes, because a small volume moved only its share of the excess every 30 s.",
         ("rebalancing_has_no_follow_up", "hibernation_ends_rebalancing"),
     ),
+    2049: RecordedBug(
+        "Two bases asked one clone forever, because each question replaced the answer to the other.",
+        ("question_replaces_another_answer",),
+    ),
     160578621: RecordedBug(
         "On unequal disks, rebalancing forever moved the journal chunk that had recorded its last move.",
         ("rebalancing_chases_its_journal",),
