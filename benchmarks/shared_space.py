@@ -52,7 +52,7 @@ async def _survey(folder: str, n_objects: int, has_copies: bool) -> list[str]:
         began = time.process_time()
         await service.maintenance.find_garbage()
         seconds, peak_bytes = time.process_time() - began, read_peak_bytes(os.getpid())
-        assert not service.state.chunks.count_doubtful_bytes()
+        assert not service.state.chunks.count_doubtful_bytes(), "too few objects to be worth a census"
         return ["Half" if has_copies else "None", f"{seconds:.1f} s", f"{peak_bytes / MiB:.0f} MiB"]
 
 
