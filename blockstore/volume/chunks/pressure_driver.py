@@ -327,9 +327,9 @@ class SpaceCoordinator:
         self._changed.set()
 
 
-def _terms_of(offers: Iterable[SpaceOffer]) -> list[tuple[DiskId, bool, int]]:
+def _terms_of(offers: Iterable[SpaceOffer]) -> list[tuple[DiskId, bool, bool, int]]:
     """Return the fields whose changes are sent immediately."""
-    return [(offer.disk, offer.can_reclaim, offer.lease) for offer in offers]
+    return [(offer.disk, offer.can_reclaim, offer.can_rebalance, offer.lease) for offer in offers]
 
 
 def reclaiming_error() -> Busy:
