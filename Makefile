@@ -1,13 +1,14 @@
-# Targets install what they need, so `make demo` and `make test` work in a fresh clone with Python 3.11 or newer.
+# Targets install what they need, so `make demo` and `make test` work in a fresh clone with Python 3.15 or newer.
+# Without such a Python, they install one with micromamba.
 
-# Prefer the system's Python, because distributions build it with profile-guided optimization. A build without
-# that optimization takes a third longer to run Python code.
-PYTHON ?= $(shell for python in /usr/bin/python3 python3; do \
-  $$python -c 'import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && echo $$python && exit; \
-  done; echo python3)
+PYTHON ?= $(shell for python in python3.15 python3; do \
+  $$python -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null && echo $$python && exit; \
+  done; echo .venv-python/bin/python3)
 VENV := .venv
 BIN := $(VENV)/bin
 MINUTES ?= 60
+# Tests run earlier releases, which need Python 3.11, 3.12 or 3.13.
+RELEASED_PYTHON ?= /usr/bin/python3
 # Skip byte-compiling at installation, because most installed modules are never imported.
 QUICKLY := --quiet --disable-pip-version-check --no-compile
 .DEFAULT_GOAL := help
@@ -15,7 +16,7 @@ QUICKLY := --quiet --disable-pip-version-check --no-compile
 unexport PYTHONDONTWRITEBYTECODE
 # The searches also use the S3 servers that the gate installs.
 mutants test-long: export PATH := $(PATH):$(CURDIR)/.venv-seaweedfs/only:$(CURDIR)/.venv-minio-server/only
-.PHONY: help demo test test-area test-gate stress release-check test-integration test-extended test-all test-system test-long coverage lint types unit lowest newest-python test-newest-python newcomer machines install-programs programs pythons bench cost flow chaos endurance endurance-short mutants soak benchmarks docs reference wheel deb image containers smb mpi nfs kubernetes radosgw clean
+.PHONY: help demo test test-area test-gate stress release-check test-integration test-extended test-all test-system test-long coverage lint types unit lowest newcomer machines install-programs programs bench cost flow chaos endurance endurance-short mutants soak benchmarks docs reference wheel deb image containers smb mpi nfs kubernetes radosgw clean
 
 help:
 	@echo "make demo         Start six local nodes, store files, kill a node and verify the data"
@@ -34,18 +35,15 @@ help:
 	@echo "make types        Run mypy in strict mode"
 	@echo "make unit         Run only the unit tests"
 	@echo "make lowest       Test with the oldest supported dependencies"
-	@echo "make newest-python  Run the smoke tests and the README's example on the newest Python (micromamba)"
-	@echo "make test-newest-python  Run make test, the regression tests and the API's tests on that Python"
 	@echo "make newcomer     Run the README and the quickstart on a fresh Debian (root on Debian)"
 	@echo "make machines     Install, reboot and upgrade the package on three machines (root on Debian)"
-	@echo "make programs     Test with pandas, PyTorch, S3 and NBD clients and a browser (downloads 1.4 GB)"
+	@echo "make programs     Test with pandas, PyTorch, S3 and NBD clients and a browser (downloads 4 GB)"
 	@echo "make containers   Test the container image with runc (root)"
 	@echo "make smb          Test SMB shares with Samba and smbtorture (root)"
 	@echo "make mpi          Test MPI-IO and parallel HDF5 on three mounts (root, micromamba)"
 	@echo "make nfs          Test NFS shares with Debian's kernel under qemu (Debian for amd64)"
 	@echo "make kubernetes   Test the manifests and the CSI driver on Kubernetes (root; KEEP=1 only starts the cluster)"
 	@echo "make radosgw      Test backups, locks, archives and imports with Ceph's S3 gateway"
-	@echo "make pythons      Set up the other installed Python versions for the fork tests"
 	@echo "make chaos        Kill and freeze nodes under load, then verify every acknowledged write"
 	@echo "make endurance    Run real programs for an hour on a full cluster with modest hardware (root; SEED=...)"
 	@echo "make endurance-short  Run the same test for a few minutes, with a fixed seed (root)"
@@ -57,7 +55,7 @@ help:
 	@echo "make benchmarks   Run the benchmarks and write docs/reference/benchmarks.md, or print SECTIONS=... (root, quiet machine)"
 	@echo "make docs         Build the manual into build/site/"
 	@echo "make wheel        Build the wheel into dist/"
-	@echo "make deb          Build the Debian package into dist/ (COMMIT=... selects a commit)"
+	@echo "make deb          Build the Debian package into dist/ (micromamba)"
 	@echo "make image        Build the container image into dist/ (Debian 12; DEB=... selects a package)"
 	@echo "make clean        Remove all build output and virtual environments"
 
@@ -130,6 +128,8 @@ test-extended: $(VENV)/installed-dev
 	@echo "== pytest: extended, and the remaining API variants"
 	@$(PYTEST) $(PARALLEL) $(REPORT) --tier=extended
 
+test-area test-gate test-integration test-extended test-long stress coverage mutants: .venv-released/installed
+
 test-all: test test-gate test-integration test-extended
 
 stress: $(VENV)/installed-dev
@@ -163,19 +163,10 @@ types: $(VENV)/installed-dev
 	@echo "== mypy --strict"
 	@$(BIN)/mypy --no-error-summary
 
-# Create a virtual environment for each installed Python version, for the tests that fork with an open store.
-pythons:
-	@for version in 3.11 3.12 3.13 3.14; do \
-	  python=$$(PATH="$$(echo $$HOME/.pyenv/versions/$$version*/bin | tr ' ' ':'):$$PATH" command -v python$$version) \
-	    && $$python -m venv $(VENV)-$$version 2>/dev/null \
-	    && $(VENV)-$$version/bin/python -m pip install $(QUICKLY) --editable . \
-	    && echo "== Python $$version"; \
-	done; true
-
 unit: $(VENV)/installed-dev
 	@$(PYTEST) $(PARALLEL) $(REPORT) tests/unit
 
-# Exercise each dependency and a small cluster. Include pandas 2, which treats file objects differently from pandas 3.
+# Exercise each dependency and a small cluster.
 lowest: $(VENV)-lowest/installed
 	@echo "== pytest with the oldest dependencies"
 	@PYTHONHASHSEED=0 $(VENV)-lowest/bin/python -m pytest --numprocesses 2 --dist loadfile $(REPORT) \
@@ -187,18 +178,6 @@ lowest: $(VENV)-lowest/installed
 	  tests/smoke
 	@cmp -s $(VENV)-lowest/constraints.txt .ci/lowest.txt || \
 	  echo "To spare the gate this step, commit: cp $(VENV)-lowest/constraints.txt .ci/lowest.txt"
-
-# conda-forge chooses the version, so a new Python is tested as soon as it is released. Delete the two folders to upgrade.
-newest-python: $(VENV)-conda-python/bin/python3
-	@$(MAKE) --no-print-directory PYTHON=$< VENV=$(VENV)-newest $(VENV)-newest/installed-dev
-	@echo "== pytest: smoke, with $$($< --version)"
-	@PYTHONHASHSEED=0 $(VENV)-newest/bin/python -m pytest $(REPORT) tests/smoke
-
-test-newest-python: $(VENV)-conda-python/bin/python3
-	@echo "== make test, regression, repository and api on an embedded store, with $$($< --version)"
-	@$(MAKE) --no-print-directory PYTHON=$< VENV=$(VENV)-newest REPORTS=$(REPORTS)/newest-python test
-	@PYTHONHASHSEED=0 $(VENV)-newest/bin/python -m pytest $(PARALLEL) $(REPORT) --embedded-only \
-	  --tier=gate --tier=integration tests/regression tests/api tests/unit/repository
 
 install-programs: $(VENV)/installed-programs $(VENV)-clients/installed $(if $(shell command -v npm),$(VENV)-node/installed)
 install-programs: $(if $(shell command -v micromamba),.venv-tofu/installed)
@@ -234,21 +213,20 @@ reference: docs
 wheel: | $(BIN)/python
 	@$(BIN)/python -m pip wheel --quiet --no-deps --wheel-dir dist .
 
-deb: | $(BIN)/python
-	@PIP="$(BIN)/python -m pip" packaging/build-deb dist $(COMMIT)
+deb:
+	@packaging/build-deb dist
 
-image: $(if $(DEB),,deb)
-	@$(PYTHON) packaging/container/build_image.py $(or $(DEB),dist/blockstore-node_*.deb) dist/blockstore-image.tar
+image: $(if $(DEB),,deb) | $(BIN)/python
+	@$(BIN)/python packaging/container/build_image.py $(or $(DEB),dist/blockstore-node_*.deb) dist/blockstore-image.tar
 
-# Use Debian's Python, because the test imports a YAML parser from a Debian package.
-containers: image
-	@/usr/bin/python3 -m tests.system.containers dist/blockstore-image.tar
+containers: image $(VENV)/installed-dev
+	@$(BIN)/python -m tests.system.containers dist/blockstore-image.tar
 
 nfs: $(VENV)/installed
 	@$(BIN)/python -m tests.system.nfs
 
-kubernetes: image
-	@/usr/bin/python3 -m tests.system.kubernetes dist/blockstore-image.tar $(if $(KEEP),--keep)
+kubernetes: image $(VENV)/installed-dev
+	@$(BIN)/python -m tests.system.kubernetes dist/blockstore-image.tar $(if $(KEEP),--keep)
 
 # --- setup: stamp files trigger a reinstallation when pyproject.toml changes
 
@@ -292,6 +270,14 @@ $(VENV)-clients/installed: tests/system/s3/requirements.txt | $(BIN)/python
 	@$(BIN)/python -m pip --python $(VENV)-clients/bin/python install $(QUICKLY) --requirement $<
 	@touch $@
 
+.venv-released/installed: tests/support/processes/released_requirements.txt | $(BIN)/python
+	@$(RELEASED_PYTHON) -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 14))' || { \
+	  echo "Earlier releases need Python 3.11 to 3.13. Select it with: make RELEASED_PYTHON=/path/to/python3" >&2; exit 1; }
+	@echo "== installing the dependencies of earlier releases into $(@D)"
+	@$(RELEASED_PYTHON) -m venv --clear --without-pip $(@D)
+	@$(BIN)/python -m pip --python $(@D)/bin/python install $(QUICKLY) --requirement $<
+	@touch $@
+
 $(VENV)-node/installed: tests/system/s3/package.json
 	@echo "== installing the AWS SDK for JavaScript into $(VENV)-node"
 	@rm -rf $(VENV)-node && mkdir $(VENV)-node && cp $< $(VENV)-node/
@@ -306,11 +292,11 @@ $(VENV)-lowest/installed: pyproject.toml | $(BIN)/python
 	  pandas pyarrow
 	@touch $@
 
-$(VENV)-conda-python/bin/python3:
-	@command -v micromamba >/dev/null || { echo "This target needs micromamba on the PATH." >&2; exit 1; }
-	@echo "== installing the newest Python into $(VENV)-conda-python"
-	@micromamba create --quiet --yes --prefix $(abspath $(VENV)-conda-python) --override-channels --channel conda-forge \
-	  python >/dev/null
+.venv-python/bin/python3:
+	@command -v micromamba >/dev/null || { \
+	  echo "blockstore needs Python 3.15 or newer. Install it or micromamba, or run: make PYTHON=/path/to/python3" >&2; exit 1; }
+	@echo "== installing Python 3.15 into .venv-python"
+	@packaging/install-python .venv-python
 
 # The ranks have their own Python, so this folder does not depend on VENV.
 .venv-mpi/installed:
@@ -328,9 +314,9 @@ $(VENV)-conda-python/bin/python3:
 	  'opentofu>=1.11' 'terraform-provider-aws>=6' >/dev/null
 	@touch $@
 
-$(BIN)/python:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
-	  echo "blockstore needs Python 3.11 or newer. Select it with: make PYTHON=/path/to/python3" >&2; exit 1; }
+$(BIN)/python: | $(filter .venv-python/%,$(PYTHON))
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' || { \
+	  echo "blockstore needs Python 3.15 or newer. Select it with: make PYTHON=/path/to/python3" >&2; exit 1; }
 	@$(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || { \
 	  if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
 	    echo "== installing python3-venv"; \

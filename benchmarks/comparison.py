@@ -14,7 +14,6 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 import blockstore
 from benchmarks.cost.limits import LAST_RELEASE
@@ -22,11 +21,10 @@ from benchmarks.markdown import section, spread, table
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore_cli.dev import wait_until_settled
 from tests.support.paths import ROOT
-from tests.support.processes.release import CURRENT_SOURCE, released
+from tests.support.processes.release import CURRENT_SOURCE, source_of
 
 N_NODES = 3
 Figures = dict[str, float]
-Side = TypeVar("Side")
 
 
 def resolve_commit(revision: str) -> str:
@@ -40,7 +38,7 @@ def resolve_commit(revision: str) -> str:
 def prepare_python(commit: str | None) -> list[str]:
     """Return the command that runs Python with the source of `commit`, or of the checkout if that is None."""
     checkout = (*CURRENT_SOURCE, f"PYTHONPATH={ROOT}{os.pathsep}{ROOT / 'cli'}")
-    return [*(released(commit) if commit else checkout), sys.executable]
+    return [*(source_of(commit) if commit else checkout), sys.executable]
 
 
 @contextmanager
@@ -63,7 +61,7 @@ class Comparison:
     commits: tuple[None, str]  # The checkout and the other commit.
     rows: list[list[str]] = field(default_factory=list)
 
-    def alternate(
+    def alternate[Side](
         self, measure: Callable[[Side, int], Figures], sides: Sequence[Side], *, warms_up: bool = True
     ) -> None:
         """Call `measure` with each side and the round's number, and add a row for each figure.

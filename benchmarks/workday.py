@@ -83,7 +83,9 @@ def count_requests(mount: Mount, source: Path) -> bool:
             )
             counts = (own.total() - own["Watch"]) / N_FILES, sum(own[kind] for kind in COMMITS) / N_FILES
             n_extra = max(0, other.total() - round(seconds / WATCH_SECONDS))
-            is_good = n_extra <= EXTRA_REPORTS_MAX and all(map(float.__le__, counts, LIMITS[name]))
+            is_good = n_extra <= EXTRA_REPORTS_MAX and all(
+                map(float.__le__, counts, LIMITS[name], strict=False)
+            )
             is_within &= is_good
             rows.append(
                 [

@@ -34,6 +34,8 @@ DESCRIPTORS_MAX: Final = 10_240 if IS_MACOS else sys.maxsize
 """macOS can refuse a soft limit above OPEN_MAX, even if the hard limit is infinite."""
 
 TCP_KEEPIDLE: Final[int] = getattr(socket, "TCP_KEEPALIVE" if IS_MACOS else "TCP_KEEPIDLE")
+TCP_NOTSENT_LOWAT: Final[int] = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
+"""Builds of Python for an old Linux lack the name."""
 
 SYSTEM_NAMES: Final = frozenset(
     {"lost+found", ".DS_Store", ".fseventsd", ".Spotlight-V100", ".TemporaryItems", ".Trashes"}
@@ -138,17 +140,27 @@ def _fallocate(fd: int, mode: int, offset: int, length: int) -> None:
 
 # --- memory and the page cache
 
+# Builds of Python for an old C library, such as conda-forge's, cannot pass flags to `os.preadv`.
+_preadv2 = getattr(ctypes.CDLL(None, use_errno=True), "preadv64v2", None)
+_RWF_NOWAIT, _IOVEC, _NoBytes = 8, struct.Struct("PN"), ctypes.c_char * 0
+
 
 def read_cached(fd: int, into: memoryview | bytearray, offset: int) -> int:
     """Read what is cached and return the number of bytes.
 
     Raises:
         BlockingIOError: The data is not cached.
-        OSError: With EOPNOTSUPP if the file system or the Python build (conda-forge's) cannot do this.
+        OSError: With EOPNOTSUPP if the file system or the C library cannot do this.
     """
-    if not hasattr(os, "RWF_NOWAIT"):
+    if hasattr(os, "RWF_NOWAIT"):
+        return os.preadv(fd, (into,), offset, _RWF_NOWAIT)
+    if _preadv2 is None:
         raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
-    return os.preadv(fd, (into,), offset, os.RWF_NOWAIT)
+    vector = _IOVEC.pack(ctypes.addressof(_NoBytes.from_buffer(into)), len(into))
+    n_bytes: int = _preadv2(fd, vector, 1, ctypes.c_int64(offset), _RWF_NOWAIT)
+    if n_bytes < 0:
+        raise OSError(code := ctypes.get_errno(), os.strerror(code))
+    return n_bytes
 
 
 def prefetch(fd: int, offset: int, length: int) -> None:

@@ -8,12 +8,10 @@ from __future__ import annotations
 import builtins
 import sys
 from collections.abc import Callable
-from typing import ForwardRef, TypeVar
-
-T = TypeVar("T", bound=Callable[..., object])
+from typing import ForwardRef
 
 
-def public(module: str) -> Callable[[T], T]:
+def public[T: Callable[..., object]](module: str) -> Callable[[T], T]:
     """Return a decorator that sets `__module__`. Apply it outside all other decorators."""
 
     def set_module(definition: T) -> T:
@@ -28,9 +26,9 @@ def public(module: str) -> Callable[[T], T]:
 def _bind_annotations(cls: type) -> None:
     """Bind string annotations to the defining module. Otherwise they would be looked up in the public one.
 
-    `typing.get_type_hints` honors the module of a `ForwardRef`, but from Python 3.14 on, msgspec does not.
-    The fields of structs and dataclasses, which msgspec can decode, are therefore evaluated here. That
-    happens on every Python version, so a field whose type is not defined yet fails the import on all of them.
+    `typing.get_type_hints` honors the module of a `ForwardRef`, but msgspec does not. The fields of structs
+    and dataclasses, which msgspec can decode, are therefore evaluated here, so a field whose type is not
+    defined yet fails the import.
     """
     annotations = vars(cls).get("__annotations__", {})
     is_decodable = hasattr(cls, "__struct_fields__") or hasattr(cls, "__dataclass_fields__")

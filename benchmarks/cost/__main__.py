@@ -14,7 +14,7 @@ from benchmarks.cost.limits import ALLOWANCES, LAST_RELEASE, find_regressions
 from benchmarks.cost.meter import MeterFailed, OperationCost, measure
 from benchmarks.cost.workloads import GROUPS
 from tests.support.paths import ROOT
-from tests.support.processes.release import RELEASE_CACHE, released
+from tests.support.processes.release import RELEASE_CACHE, source_of
 
 N_FUNCTIONS = 8
 ROUNDS_MAX = 3
@@ -64,7 +64,7 @@ def main() -> int:
         ).stdout.strip()
     ):
         parser.error(f"{args.commit!r} is not a commit of this repository")
-    released(commit)
+    source_of(commit)
     groups = [group for group in GROUPS if not args.only or group in args.only]
     allowances = ALLOWANCES if commit.startswith(LAST_RELEASE) else ()
     old: dict[str, OperationCost] = {}

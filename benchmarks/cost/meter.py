@@ -66,7 +66,7 @@ class _ProbedProcesses:
                 connection.sendall(json.dumps(command).encode() + b"\n")
                 with connection.makefile("rb") as lines:
                     answers.append(json.loads(lines.readline()))
-            except (ConnectionError, json.JSONDecodeError):
+            except ConnectionError, json.JSONDecodeError:
                 self._connections.pop(pid).close()
         return answers
 

@@ -108,7 +108,6 @@ class ProcessCounters:
             setattr(os, name, self._count_writes(getattr(os, name)))
         sys.setswitchinterval(1.0)  # Threads switch when they block, not when real time has passed.
         sys.addaudithook(self._on_audit_event)
-        sys._getframe().f_trace_opcodes = True  # Python 3.12 needs this before tracing starts.
         threading.settrace(self._on_call)
         sys.settrace(self._on_call)
 

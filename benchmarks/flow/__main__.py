@@ -21,7 +21,7 @@ from benchmarks.flow.testbed import NODE_HOSTS
 from blockstore.errors import BlockStoreError
 from chaos import network
 from tests.support.paths import ROOT
-from tests.support.processes.release import CURRENT_SOURCE, released
+from tests.support.processes.release import CURRENT_SOURCE, source_of
 
 OVERHEAD_SECONDS_MAX = 120
 """The time that a case may spend on setup and verification."""
@@ -44,7 +44,7 @@ def _resolve_source(source: str) -> tuple[str, ...]:
     commit = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout.strip()
     if not commit:
         raise ValueError(f"{source!r} is neither a source tree nor a commit of this repository.")
-    return released(commit)
+    return source_of(commit)
 
 
 def _report_case(case: FlowCase, options: FlowOptions, logs: Path | None) -> bool:

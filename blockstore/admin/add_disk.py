@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from blockstore.admin.node_requests import call_node, fetch_node_address
 from blockstore.client.cluster import ClusterSession, may_retry
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.messages import AddDisk, CheckDisk, DiskAdded
 from blockstore.codec.wire.general_messages import Request, check_fields
 from blockstore.errors import BlockStoreError, Unavailable
-
-T = TypeVar("T")
 
 
 async def add_disk(
@@ -26,7 +22,7 @@ async def check_disk(cluster: ClusterSession, node: int, directory: str, timeout
     return list((await _request(cluster, node, CheckDisk(directory), timeout)).warnings)
 
 
-async def _request(cluster: ClusterSession, node: int, message: Request[T], timeout: TimeLimit) -> T:
+async def _request[T](cluster: ClusterSession, node: int, message: Request[T], timeout: TimeLimit) -> T:
     """Send the request to one node, retrying until the timeout."""
     deadline = cluster.caller.now() + seconds(timeout)
     check_fields(message)

@@ -23,7 +23,7 @@ FindingVerdict = Literal["ok", "advice", "problem"]
 SEVERITIES: dict[FindingVerdict, int] = {"ok": 0, "advice": 1, "problem": 2}
 """The exit code of `blockstore doctor` for each verdict. The worst finding decides."""
 
-PYTHON_MIN = (3, 11)
+PYTHON_MIN = (3, 15)
 PORTABLE = "portable"
 """The name of the erasure coding kernel that needs no native library."""
 
@@ -117,7 +117,7 @@ def _check_python(machine: LocalMachine) -> DiagnosticFinding:
     description = f"{machine.implementation} {version} on {machine.system}"
     if machine.python[:2] < PYTHON_MIN:
         return DiagnosticFinding(
-            "python", "problem", f"Running on {description}.", "Install Python 3.11 or newer."
+            "python", "problem", f"Running on {description}.", "Install Python 3.15 or newer."
         )
     if (machine.system, machine.implementation) != ("Linux", "CPython"):
         step = "Use Linux and CPython for important data. Other platforms are not tested."

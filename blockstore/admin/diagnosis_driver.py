@@ -114,7 +114,7 @@ def _read_sysctl(name: str) -> int:
     """Return an integer sysctl value, or 0 if it cannot be read."""
     try:
         return int(Path("/proc/sys", name).read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 

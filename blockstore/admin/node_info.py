@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeVar
 
 from blockstore.client.cluster import ClusterSession
 from blockstore.codec.messages import FetchVitals, Vitals
@@ -14,8 +13,6 @@ from blockstore.errors import BlockStoreError, PermissionDenied, WrongNode
 from blockstore.ids import NodeId
 from blockstore.public import public
 from blockstore.runtime.interfaces import RpcResponse, host_port
-
-T = TypeVar("T")
 
 DISK_CHECK_SECONDS = 6.0
 """The wait for a node that checks its disks, which gives up after 4 s."""
@@ -72,7 +69,7 @@ async def diagnose_unreachable(cluster: ClusterSession, node: NodeId, deadline: 
     )
 
 
-async def query_all_nodes(
+async def query_all_nodes[T](
     cluster: ClusterSession,
     message: Request[T],
     deadline: float,

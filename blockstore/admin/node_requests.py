@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from blockstore.client.cluster import ClusterSession
 from blockstore.codec.wire.general_messages import Request, check_response
 from blockstore.errors import NotFound
 from blockstore.ids import NodeId
 from blockstore.runtime.interfaces import Address
-
-T = TypeVar("T")
 
 
 async def fetch_node_address(cluster: ClusterSession, node: int, deadline: float) -> Address:
@@ -22,7 +18,7 @@ async def fetch_node_address(cluster: ClusterSession, node: int, deadline: float
     return address
 
 
-async def call_node(cluster: ClusterSession, address: Address, message: Request[T], deadline: float) -> T:
+async def call_node[T](cluster: ClusterSession, address: Address, message: Request[T], deadline: float) -> T:
     """Send a request once and return the response without its payload."""
     response = await cluster.caller.call(address, message, (), deadline)
     response.payload.release()

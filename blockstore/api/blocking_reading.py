@@ -10,7 +10,7 @@ import io
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, overload
 
 from blockstore.api.bridge import Bridge
 from blockstore.api.store_methods.base import KIND
@@ -37,8 +37,6 @@ if TYPE_CHECKING:
 else:
     object_file = lazy_module("blockstore.objects.object_file")
 
-T = TypeVar("T")
-
 
 @check_methods
 class BlockingReadMethods:
@@ -50,7 +48,7 @@ class BlockingReadMethods:
         self._volume = volume
         self._at = at
 
-    def _run_in_session(self, work: Callable[[VolumeSession], Coroutine[Any, Any, T]]) -> T:
+    def _run_in_session[T](self, work: Callable[[VolumeSession], Coroutine[Any, Any, T]]) -> T:
         """Run `work` with the bucket's volume session and block until it returns."""
         return self._bridge.run(lambda store: work(store._session(self._bucket, KIND, self._volume)))
 
@@ -58,7 +56,7 @@ class BlockingReadMethods:
         """Return the source of object versions, which by default is the session itself."""
         return session
 
-    def _read(self, work: Callable[[async_reading.ReadMethods], Coroutine[Any, Any, T]]) -> T:
+    def _read[T](self, work: Callable[[async_reading.ReadMethods], Coroutine[Any, Any, T]]) -> T:
         """Run `work` with the async read methods and block until it returns."""
         return self._run_in_session(
             lambda session: work(async_reading.ReadMethods(self._versions(session), self._at))
@@ -85,7 +83,7 @@ class BlockingReadMethods:
         timeout: TimeLimit = OPERATION_SECONDS,
     ) -> bytes: ...
     @overload
-    def get(
+    def get[T](
         self,
         name: str,
         *,

@@ -24,6 +24,6 @@ async def fetch_totals(session: VolumeSession) -> tuple[int, int] | None:
             page = await session.fetch_page(ListKeys(prefix=prefix, limit=1), OPERATION_SECONDS)
             if page.entries or page.more:
                 return None
-    except (InvalidRequest, PermissionDenied, Unavailable):
+    except InvalidRequest, PermissionDenied, Unavailable:
         return None
     return usage.objects, usage.bytes

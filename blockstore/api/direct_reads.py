@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Literal, TypeVar
+from typing import TYPE_CHECKING, Literal
 
 from blockstore.ids import VolumeId
 from blockstore.runtime.loop.inline_loop import InlineLoop, LoopBusy, LoopEnded
@@ -14,8 +14,6 @@ from blockstore.volume.serving.lookups import LookupHandler
 if TYPE_CHECKING:
     from blockstore.codec.files.run_file import StoredVersion
     from blockstore.volume.serving.service import VolumeService
-
-T = TypeVar("T")
 
 
 class DirectReader:
@@ -63,7 +61,7 @@ class DirectReader:
                 return stored
         return self._look_up_in_step(LookupHandler.read_version_now, volume, key)
 
-    def _look_up_in_step(
+    def _look_up_in_step[T](
         self, look_up: Callable[[LookupHandler, bytes], T], volume: VolumeId, key: bytes
     ) -> T | None:
         """Admit the volume and call `look_up`, which must change nothing on which an admission depends."""
@@ -75,7 +73,7 @@ class DirectReader:
 
         try:
             self._loop.run(step, bool, bool)  # It does not wait.
-        except (LoopEnded, LoopBusy):
+        except LoopEnded, LoopBusy:
             return None
         return results[0] if results else None
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
-from typing import TYPE_CHECKING, Literal, TypeVar
+from typing import TYPE_CHECKING, Literal
 
 import trio
 
@@ -33,7 +33,6 @@ from blockstore.runtime.trio_caller import TrioCaller
 if TYPE_CHECKING:
     from blockstore.codec.files.run_file import StoredVersion
 
-T = TypeVar("T")
 
 STOP_SECONDS = 10.0
 """A node normally stops within milliseconds.
@@ -79,7 +78,7 @@ class EmbeddedBridge:
             assert self._failure is not None
             raise self._failure
 
-    def run_on_client(self, work: Work[T]) -> T:
+    def run_on_client[T](self, work: Work[T]) -> T:
         """Run `work` in the calling thread with a pooled client and return its result."""
         try:
             client = self._free.pop()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from blockstore.api.blocking_reading import new_reader
 from blockstore.api.bridge import Bridge
@@ -16,8 +16,6 @@ from blockstore.codec.messages import SnapshotRecord, VolumeView
 from blockstore.trees.client_state import TreeClientState
 from blockstore.trees.indexed_session import IndexedTreeSession
 from blockstore.trees.metadata import TreeEntry
-
-T = TypeVar("T")
 
 
 class IndexedTree:
@@ -41,7 +39,7 @@ class IndexedTree:
     def read_many(self, names: list[str], *, timeout: TimeLimit) -> list[bytes]:
         return self._run(lambda tree: tree.read_many(names, timeout=timeout))
 
-    def _run(self, work: Callable[[FileTree], Coroutine[Any, Any, T]]) -> T:
+    def _run[T](self, work: Callable[[FileTree], Coroutine[Any, Any, T]]) -> T:
         async def run(store: Store) -> T:
             plain = store._ready.find_session(self._view)
             reader = new_reader(self._bridge, plain, self._index)

@@ -7,7 +7,7 @@ functions unwrap them. Neither the functions nor their results are part of the r
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from blockstore.client.scopes import require_in_scope
 from blockstore.config import OPERATION_SECONDS
@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from blockstore.codec.messages import SnapshotRecord, VolumeView
     from blockstore.trees.client_state import TreeClientState
     from blockstore.trees.context import TreeContext
-
-T = TypeVar("T")
 
 
 class BlockingHandle(Protocol):
@@ -76,7 +74,7 @@ def client_state_of(tree: blocking_tree.FileTree) -> TreeClientState:
     return tree._names
 
 
-def run_on_store(handle: BlockingHandle, work: Callable[[StoreResources], Coroutine[Any, Any, T]]) -> T:
+def run_on_store[T](handle: BlockingHandle, work: Callable[[StoreResources], Coroutine[Any, Any, T]]) -> T:
     """Run `work` with the resources behind a blocking store or volume, and block until it returns."""
     return handle._bridge.run(lambda store: work(store._ready))
 
@@ -91,6 +89,6 @@ def identify_tree(tree: blocking_tree.FileTree) -> str:
     return tree._identify()
 
 
-def run_on_tree(tree: blocking_tree.FileTree, work: Callable[[TreeContext], Coroutine[Any, Any, T]]) -> T:
+def run_on_tree[T](tree: blocking_tree.FileTree, work: Callable[[TreeContext], Coroutine[Any, Any, T]]) -> T:
     """Run `work` with the context of a blocking file tree, and block until it returns."""
     return tree._run(lambda async_tree: work(async_tree._context))

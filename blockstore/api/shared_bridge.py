@@ -17,7 +17,7 @@ import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
-from typing import TYPE_CHECKING, Literal, TypeVar
+from typing import TYPE_CHECKING, Literal
 
 import trio
 
@@ -48,8 +48,6 @@ from blockstore.runtime.net import blocking_caller
 
 if TYPE_CHECKING:
     from blockstore.codec.files.run_file import StoredVersion
-
-T = TypeVar("T")
 
 
 class SharedBridge:
@@ -142,11 +140,11 @@ class _SharedStore:
         """Whether this process currently runs the store's node."""
         return self.is_open and isinstance(self._bridge, EmbeddedBridge)
 
-    def run(self, work: Work[T]) -> T:
+    def run[T](self, work: Work[T]) -> T:
         """Run `work` through the current bridge, creating a bridge first if there is none."""
         return run_call(self._run_on_bridge, work)
 
-    def _run_on_bridge(self, work: Work[T]) -> T:
+    def _run_on_bridge[T](self, work: Work[T]) -> T:
         if self._is_closed:
             check_not_finalizing()
         if self._pid != process_id():

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from blockstore.errors import BlockStoreError, StoreLocked, Unavailable
 
@@ -41,8 +41,6 @@ RESPONSE_SECONDS = 5.0
 
 This equals the default timeout. A shorter timeout is never extended, because its caller wants to fail early.
 """
-
-T = TypeVar("T")
 
 
 class SearchedDirectory(Protocol):
@@ -134,7 +132,7 @@ async def serve_or_connect(
             await _pause(directory, driver, deadline.at, cause=error)
 
 
-async def reach_server(
+async def reach_server[T](
     driver: TakeoverDriver,
     open_session: Callable[[float], Awaitable[T]],
     has_exited: Callable[[], bool],

@@ -8,7 +8,7 @@ import os
 import sys
 from collections import deque
 from collections.abc import Callable, Coroutine
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from blockstore.api import file_tree as async_tree
 from blockstore.api.buffered_files import report_lost_data
@@ -21,15 +21,13 @@ from blockstore.trees.client_state import TreeClientState
 from blockstore.trees.content.writing import FileWriteCache
 from blockstore.trees.file_handle import TreeFile
 
-T = TypeVar("T")
-
 
 class _BlockingTree(Protocol):
     """The members of the blocking `FileTree` that its open files use."""
 
     _names: TreeClientState
 
-    def _run(self, work: Callable[[async_tree.FileTree], Coroutine[Any, Any, T]]) -> T: ...
+    def _run[T](self, work: Callable[[async_tree.FileTree], Coroutine[Any, Any, T]]) -> T: ...
 
 
 class TreeIO(io.RawIOBase):
@@ -42,7 +40,7 @@ class TreeIO(io.RawIOBase):
         self._known = deque[FileWriteCache](maxlen=1)
         self._opener, self._is_loss_reported = process_id(), False
 
-    def _run(self, work: Callable[[TreeFile], Coroutine[Any, Any, T]]) -> T:
+    def _run[T](self, work: Callable[[TreeFile], Coroutine[Any, Any, T]]) -> T:
         """Run `work` on an async file that is recreated for the current thread and process."""
 
         async def run_on_file(tree: async_tree.FileTree) -> tuple[T, bytes, int]:

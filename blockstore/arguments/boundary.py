@@ -11,7 +11,7 @@ import inspect
 from collections.abc import Callable
 from functools import update_wrapper
 from types import FunctionType
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from blockstore.arguments.conversion import (
     UNCHECKED,
@@ -21,13 +21,10 @@ from blockstore.arguments.conversion import (
 )
 from blockstore.errors import InvalidArgumentType
 
-F = TypeVar("F", bound=Callable[..., Any])
-C = TypeVar("C", bound=type)
-
 _PLAIN_CALLS_MAX = 64
 
 
-def check_arguments(function: F) -> F:
+def check_arguments[F: Callable[..., Any]](function: F) -> F:
     """Wrap a function, so that it receives plain values and wrong types raise `InvalidArgumentType`."""
     signature = _Signature(function)
     plain_calls = signature.plain_calls
@@ -48,7 +45,7 @@ def check_arguments(function: F) -> F:
     return checked_elsewhere(cast("F", update_wrapper(call_async if is_async else call, function)))
 
 
-def checked_elsewhere(function: F) -> F:
+def checked_elsewhere[F: Callable[..., Any]](function: F) -> F:
     """Exempt a method from `check_methods`, because it passes its arguments to a checked method.
 
     A blocking method that is derived from a checked one inherits this mark.
@@ -57,7 +54,7 @@ def checked_elsewhere(function: F) -> F:
     return function
 
 
-def check_methods(cls: C) -> C:
+def check_methods[C: type](cls: C) -> C:
     """Apply `check_arguments` to the public methods that a class itself defines."""
     for name, member in list(vars(cls).items()):
         if not name.startswith("_") and type(member) is FunctionType and not hasattr(member, "_is_checked"):

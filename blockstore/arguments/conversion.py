@@ -153,7 +153,7 @@ def _to_tuple(fields: Sequence[Converter], value: object) -> tuple[object, ...]:
     items = tuple(iterate(value))
     if len(items) != len(fields):
         raise TypeMismatch(value)
-    return tuple(map(_apply, fields, items))
+    return tuple(map(_apply, fields, items, strict=False))
 
 
 def _to_dict(key: Converter, item: Converter, value: Any) -> dict[object, object]:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 
 from blockstore.backup.listing import ListingItem
 from blockstore.backup.pack_reader import BATCH_BYTES, BATCH_ITEMS, ValuePart, read_values
@@ -18,9 +17,7 @@ from blockstore.codec.files.backup_file import VersionRecord
 from blockstore.codec.messages import Entry
 from blockstore.models import tree
 
-T = TypeVar("T")
-
-ReadCopies = Callable[[Sequence[tuple[T, int, int]]], Sequence[bytes | None]]
+type ReadCopies[T] = Callable[[Sequence[tuple[T, int, int]]], Sequence[bytes | None]]
 """Reads the bytes [start, end) of each given copy; None where they cannot be read."""
 
 
@@ -50,7 +47,7 @@ def identifies_write(kind: str, entry: Entry) -> bool:
     return bool(entry.meta) and not (kind == tree.KIND and entry.key.startswith(b"d"))
 
 
-def find_differing(
+def find_differing[T](
     items: Iterable[T],
     to_compare: Callable[[T], ListingItem | None],
     read_copies: ReadCopies[T],
@@ -83,7 +80,7 @@ def find_differing(
                     yield item
 
 
-def batch_items(
+def batch_items[T](
     items: Iterable[T], to_compare: Callable[[T], ListingItem | None]
 ) -> Iterator[list[tuple[T, ListingItem | None]]]:
     """Yield batches of (item, backed-up value) pairs, limited by count and total size."""

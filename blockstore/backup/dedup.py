@@ -272,7 +272,9 @@ class DedupIndex:
     def _sort(self) -> None:
         """Move the recent fingerprints into a sorted table among the unsaved tables."""
         if self._recent:
-            self._unsaved.append(b"".join(sorted(map(bytes.__add__, self._recent, self._recent.values()))))
+            self._unsaved.append(
+                b"".join(sorted(map(bytes.__add__, self._recent, self._recent.values(), strict=False)))
+            )
             self._recent = {}
             _merge_last_tables(self._unsaved)
 

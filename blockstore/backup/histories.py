@@ -20,13 +20,11 @@ import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 from itertools import accumulate
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from blockstore.codec.files.backup_file import PredecessorCluster, VersionRecord
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.formatting import format_datetime
-
-T = TypeVar("T")
 
 SNAPSHOT_SUFFIX = "-snapshot"
 
@@ -61,7 +59,7 @@ def order_of(found: VersionFile) -> VersionOrder:
     return VersionOrder(found.name, version.number, version.taken, version.ahead)
 
 
-def sort_oldest_first(items: Iterable[T], moment: Callable[[T], VersionOrder]) -> list[T]:
+def sort_oldest_first[T](items: Iterable[T], moment: Callable[[T], VersionOrder]) -> list[T]:
     """Return the items sorted from oldest to newest."""
     pairs = [(moment(entry), entry) for entry in items]
     numbered = sorted(
@@ -132,7 +130,7 @@ def group_histories(found: Iterable[VersionFile]) -> list[BackupHistory]:
     ]
 
 
-def group_by_cluster(
+def group_by_cluster[T](
     items: Iterable[T], record: Callable[[T], HistoryEntry]
 ) -> list[tuple[Sequence[str], list[T]]]:
     """Group items by chain of successive clusters. Each group lists its current cluster first."""

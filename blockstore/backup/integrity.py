@@ -29,7 +29,7 @@ class IntegrityCheck:
             version = self._repository.read_version(path)
             dependents = map(self._repository.read_version, version.dependents)
             return self._has_all_values(version) and all(map(self._has_all_values, dependents))
-        except (Corrupt, NotFound, UnknownFormat):
+        except Corrupt, NotFound, UnknownFormat:
             return False
 
     def _has_all_values(self, version: VersionRecord) -> bool:

@@ -6,7 +6,6 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeAlias
 
 from blockstore.backup.key_slots import read_secret
 from blockstore.errors import BlockStoreError, InvalidRequest
@@ -17,7 +16,7 @@ from blockstore.s3_client.store import BucketStore
 from blockstore.s3_client.versioned_store import EarlierStore
 from blockstore.s3_client.versions import S3Version, fetch_histories
 
-RepositoryLocation: TypeAlias = ObjectStore
+type RepositoryLocation = ObjectStore
 
 
 def parse_repository_location(

@@ -93,7 +93,7 @@ def extend_locks(
     try:
         try:
             default = fetch_lock_configuration(s3)
-        except (PermissionDenied, InvalidRequest, NotFound):
+        except PermissionDenied, InvalidRequest, NotFound:
             if s3.checksum or _list_lock_files(files):  # Only locked buckets require checksums.
                 raise
             return LockResult(is_unknown=True)
@@ -329,7 +329,7 @@ class _LockExtension:
         until = self._with_slack(required)
         try:
             put_retention(self._s3, entry, S3Retention(self._mode, until))
-        except (PermissionDenied, InvalidRequest):  # The version may have a later date or another mode.
+        except PermissionDenied, InvalidRequest:  # The version may have a later date or another mode.
             existing = None
             with suppress(PermissionDenied, InvalidRequest):
                 existing = fetch_retention(self._s3, entry)

@@ -286,7 +286,7 @@ def _follow_backups(
 def _lacks_listing(repository: Repository, path: str) -> bool:
     try:
         _read_needed_files(repository, [VersionFile(path, repository.read_version(path))], ())
-    except (Corrupt, NotFound, UnknownFormat):
+    except Corrupt, NotFound, UnknownFormat:
         return True
     return False
 

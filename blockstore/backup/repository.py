@@ -314,7 +314,7 @@ class Repository:
         path = self._successor_path(cluster)
         try:
             return decode_successor(self._read_one("heir", path), path)
-        except (NotFound, Corrupt, UnknownFormat):  # a damaged record must not prevent backups
+        except NotFound, Corrupt, UnknownFormat:  # a damaged record must not prevent backups
             return SuccessorCluster({})
 
     # --- Archives
@@ -371,7 +371,7 @@ class Repository:
         path = _mark_path(number)
         try:
             return decode_mark(self._read_one("mark", path), path)
-        except (Corrupt, NotFound, UnknownFormat):
+        except Corrupt, NotFound, UnknownFormat:
             return None
 
     def older_marks(self, n_kept: int, before: float) -> list[str]:

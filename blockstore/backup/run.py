@@ -139,7 +139,7 @@ class BackupRun:
                 break
             except BaseExpired:
                 continue
-            except (Corrupt, UnknownFormat, NotFound):  # an earlier listing may be damaged; retry without it
+            except Corrupt, UnknownFormat, NotFound:  # an earlier listing may be damaged; retry without it
                 if from_scratch:
                     raise
                 from_scratch = True

@@ -126,7 +126,7 @@ class SnapshotBackup:
                 VersionFile(each.version, self._repository.read_version(each.version))
                 for each in self.saved[-1:]
             ]
-        except (Corrupt, NotFound, UnknownFormat):
+        except Corrupt, NotFound, UnknownFormat:
             return []
 
     def _is_own(self, version: VersionRecord) -> bool:

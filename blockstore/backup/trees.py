@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from blockstore.api import file_tree as async_tree
 from blockstore.api.blocking_tree import FileTree
@@ -25,8 +25,6 @@ from blockstore.codec.messages import Entry, KeyPage, ListKeys, SnapshotRecord, 
 from blockstore.ids import NodeId, VolumeId
 from blockstore.runtime.net.blocking_caller import run
 from blockstore.trees.client_state import TreeClientState
-
-T = TypeVar("T")
 
 VERSION_SEQUENCE = 1
 """The sequence reported for the version, which has only one state."""
@@ -95,7 +93,7 @@ class _BackupBridge:
     def __init__(self, volume: BackupSession) -> None:
         self._store = _BackupStore(volume)
 
-    def run(self, work: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
+    def run[T](self, work: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
         """Run `work` with the backup's stand-in store and block until it returns."""
         return run(work(self._store))
 

@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable, Iterable, Iterator, Set
 from concurrent.futures import ThreadPoolExecutor
 from itertools import zip_longest
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from blockstore.backup.histories import (
     BackupHistory,
@@ -33,8 +33,6 @@ from blockstore.backup.volume import BackupVolume
 from blockstore.codec.files.backup_file import ListingRef, PackRef, VersionRecord
 from blockstore.errors import BlockStoreError, Corrupt, NotFound, UnknownFormat
 from blockstore.runtime.object_store import StoredFile
-
-T = TypeVar("T")
 
 N_THREADS = 2
 
@@ -229,7 +227,7 @@ def _needs(repository: Repository, path: str, packs: Set[str]) -> bool:
             for item in repository.items(version)
             for location in item.locations
         )
-    except (Corrupt, NotFound, UnknownFormat):  # `verify` reports unreadable listings
+    except Corrupt, NotFound, UnknownFormat:  # `verify` reports unreadable listings
         return False
 
 
@@ -324,7 +322,7 @@ def _read_from_snapshot(
         return None
 
 
-def _sample(items: Iterable[T], n: int, rng: random.Random) -> list[T]:
+def _sample[T](items: Iterable[T], n: int, rng: random.Random) -> list[T]:
     """Return a uniform random sample of up to `n` items (reservoir sampling)."""
     chosen: list[T] = []
     for index, item in enumerate(items):

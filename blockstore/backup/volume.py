@@ -6,7 +6,7 @@ Keys and values are handled as the engine stores them, regardless of the kind of
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -38,8 +38,6 @@ from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, Corrupt, NotFound, PermissionDenied, data_of
 from blockstore.runtime.interfaces import Buffer
 
-T = TypeVar("T")
-
 PAGE_KEYS = 1_000
 
 
@@ -52,7 +50,7 @@ class BackupVolume:
         """The last error that the store raised."""
         self.cluster, self.cluster_created = self._run_in_session(_fetch_identity)
 
-    def _run_in_session(self, work: Callable[[VolumeSession], Coroutine[Any, Any, T]]) -> T:
+    def _run_in_session[T](self, work: Callable[[VolumeSession], Coroutine[Any, Any, T]]) -> T:
         """Run `work` with the volume's session, blocking, and remember any store error."""
         view = self.view
 
@@ -69,7 +67,7 @@ class BackupVolume:
             self.error = error
             raise
 
-    def run(self, work: Callable[[VolumeSession], Coroutine[Any, Any, T]]) -> T:
+    def run[T](self, work: Callable[[VolumeSession], Coroutine[Any, Any, T]]) -> T:
         """Run `work` with the volume's session."""
         return self._run_in_session(work)
 
@@ -224,7 +222,7 @@ class RenamedVolume(BackupVolume):
         self._source, self.view, self.error = volume, replace(volume.view, name=name), None
         self.cluster, self.cluster_created = volume.cluster, volume.cluster_created
 
-    def _run_in_session(self, work: Callable[[VolumeSession], Coroutine[Any, Any, T]]) -> T:
+    def _run_in_session[T](self, work: Callable[[VolumeSession], Coroutine[Any, Any, T]]) -> T:
         return self._source.run(work)
 
     def fetch_settings(self) -> tuple[SavedSetting, ...]:
@@ -259,7 +257,7 @@ def snapshot_volumes(bridge: Bridge, views: Sequence[VolumeView], name: str) -> 
     )
 
 
-def _require_value(key: bytes, value: T | None) -> T:
+def _require_value[T](key: bytes, value: T | None) -> T:
     """Return `value`, or raise `Corrupt` if a listed key has none."""
     if value is None:
         raise Corrupt(f"{data_of(key)} in the snapshot", "it is listed but missing")

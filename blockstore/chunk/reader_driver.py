@@ -12,7 +12,7 @@ import logging
 import math
 import random
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from blockstore.chunk.hedged_read import (
     IN_FLIGHT_BYTES_PER_NODE_MAX,
@@ -47,8 +47,6 @@ from blockstore.placement.homes import region_of
 from blockstore.runtime.combiner import COMBINED_BYTES_MAX, CONCURRENT_READS_MIN, ReadCombiner
 from blockstore.runtime.deadlines import Attempt, Deadline
 from blockstore.runtime.interfaces import Address, Caller, Payload, RpcResponse, bulk_address
-
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -558,7 +556,7 @@ def _is_in_one_extent(extents: Sequence[Extent], start: int, end: int) -> bool:
     return len(extents) == 1 and 0 <= start < end <= extents[0].length
 
 
-async def _fill_missing(
+async def _fill_missing[T](
     requests: Sequence[ValueRange],
     results: Sequence[bytes | None],
     read: Callable[[Sequence[ValueRange], Deadline], Awaitable[Sequence[T]]],

@@ -5,7 +5,6 @@ from __future__ import annotations
 import secrets
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -26,8 +25,6 @@ from blockstore.errors import BlockStoreError, DeadlineExceeded, InvalidRequest,
 from blockstore.public import public
 from blockstore.runtime.interfaces import Address
 from blockstore.text_file import decode_text_file
-
-A = TypeVar("A")
 
 SECRET_FILE_BYTES_MAX = 4_096
 
@@ -134,7 +131,7 @@ def with_plain_roles(credentials: Iterable[CredentialView]) -> list[CredentialVi
     return [replace(credential, role=plain_role(credential.role)) for credential in credentials]
 
 
-async def call_any_node(
+async def call_any_node[A](
     cluster: ClusterSession,
     message: Request[A],
     timeout: TimeLimit,
@@ -159,7 +156,7 @@ async def call_any_node(
         raise Unavailable(f"The control plane did not respond in time: {error}") from error
 
 
-async def _try_each_node(
+async def _try_each_node[A](
     cluster: ClusterSession, message: Request[A], deadline: float, patience_s: float
 ) -> A:
     """Send the request to the nodes in turn, with hedging, and return the first response."""

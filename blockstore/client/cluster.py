@@ -15,7 +15,6 @@ import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
-from typing import TypeVar
 
 import msgspec
 
@@ -47,9 +46,6 @@ from blockstore.errors import (
 from blockstore.ids import NodeId, RequestId, SessionId
 from blockstore.runtime.deadlines import Attempt, AttemptTimeout, Deadline, deadline_after
 from blockstore.runtime.interfaces import Address, Caller, LocalFiles, describe_node
-
-A = TypeVar("A")
-T = TypeVar("T")
 
 HEDGE_SECONDS = 0.1
 """Delay before the next node is queried as well. A healthy node returns a view in about a millisecond."""
@@ -361,7 +357,7 @@ class ClusterSession:
             f"Cannot reach any node of the store: {attempts.describe()}."
         ) from attempts.best_error
 
-    async def retry(self, operation: Callable[[], Awaitable[T]], deadline: Deadline) -> T:
+    async def retry[T](self, operation: Callable[[], Awaitable[T]], deadline: Deadline) -> T:
         """Return the result of `operation`, retrying with backoff until the deadline."""
         backoff = self.new_backoff()
         while True:
@@ -421,7 +417,7 @@ class ClusterSession:
         self.learn(view)
         return view
 
-    async def control(self, message: Request[A], deadline: Deadline, wait: float = 0.0) -> A:
+    async def control[A](self, message: Request[A], deadline: Deadline, wait: float = 0.0) -> A:
         """Send a request to the control plane, trying each node in turn and following `NotLeader` redirects.
 
         `wait` is how long the node may delay its response on purpose, as in a long poll.

@@ -5,16 +5,14 @@ Those nodes send a policy without `domain=machine` and `class=`, and the full te
 
 from __future__ import annotations
 
-from typing import TypeVar, cast
+from typing import cast
 
 from msgspec.structs import replace
 
 from blockstore.codec.messages import Status, View, Volumes, VolumeView
 
-A = TypeVar("A")
 
-
-def with_exact_policies(response: A) -> A:
+def with_exact_policies[A](response: A) -> A:
     """Return a control plane response in which every volume's `policy` is the full text."""
     if isinstance(response, View) and response.volume is not None:
         return cast("A", replace(response, volume=_with_exact_policy(response.volume)))

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
@@ -28,8 +27,6 @@ from blockstore.codec.messages import (
 )
 from blockstore.errors import BlockStoreError, NotFound, PermissionDenied, PreconditionFailed, Unavailable
 from blockstore.runtime.interfaces import Caller
-
-T = TypeVar("T")
 
 FREEZE_SECONDS = 2.0
 """The time allowed for freezing all volumes, and the duration of each freeze, in a small group."""
@@ -65,7 +62,7 @@ class FreezeFailed(Exception):
     """A write freeze failed or ended early. Nothing was retained, so the attempt can be repeated."""
 
 
-async def retry_freeze(attempt: Callable[[], Awaitable[T]], caller: Caller, until: float) -> T:
+async def retry_freeze[T](attempt: Callable[[], Awaitable[T]], caller: Caller, until: float) -> T:
     """Run `attempt`, retrying on `FreezeFailed`, and raise `Unavailable` when attempts or time run out.
 
     A machine that stalls briefly costs one attempt.

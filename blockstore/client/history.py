@@ -59,7 +59,7 @@ def choose_snapshot(
         )
     try:
         timestamp = selector.timestamp()
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         raise InvalidRequest(f"The time {selector.isoformat(sep=' ')} is out of range.") from None
     earlier = [
         record for record in records if record.created <= timestamp and not is_safety_snapshot(record.name)

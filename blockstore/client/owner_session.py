@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Coroutine, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from blockstore import config
 from blockstore.chunk.watermark import ChunkWatermark
@@ -91,8 +91,6 @@ BUSY_PAUSE_SECONDS_MAX = 2.0
 """Such a payload is repeated ever more rarely, up to this interval, while the owner is busy."""
 
 LOOKUPS_IN_FLIGHT = 4
-
-A = TypeVar("A")
 
 
 class OwnerSession:
@@ -446,7 +444,7 @@ class OwnerSession:
         if volume == self.volume and epoch > self._epoch and address is not None:
             self._epoch, self._owner = epoch, address
 
-    async def request(self, op: VolumeRequest[A], timeout: TimeLimit, payload: Sequence[Buffer] = ()) -> A:
+    async def request[A](self, op: VolumeRequest[A], timeout: TimeLimit, payload: Sequence[Buffer] = ()) -> A:
         """Send `op` and return the response without its payload. Changes are durable when this returns."""
         check_fields(op)  # An embedded node would first encode a bad value in its journal, and stop.
         response = await self.call(op, payload, self._deadline(timeout))

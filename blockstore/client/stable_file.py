@@ -220,7 +220,7 @@ def read_file_stamp(file: BinaryIO) -> FileStamp | None:
     """Return the size and timestamps of `file`, or None if it is not a regular file."""
     try:
         stat_result = os.fstat(file.fileno())
-    except (AttributeError, OSError, ValueError):
+    except AttributeError, OSError, ValueError:
         return None  # The file object has no descriptor.
     if not stat.S_ISREG(stat_result.st_mode):
         return None

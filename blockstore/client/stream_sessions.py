@@ -18,7 +18,6 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from blockstore.config import KEEPALIVE_SECONDS
 
@@ -28,11 +27,9 @@ SESSION_SECONDS_MIN = 10.0
 Each session leaves partly filled chunks, so a sender that fails repeatedly must not get a new one each time.
 """
 
-S = TypeVar("S")
-
 
 @dataclass(slots=True)
-class _SessionUsage(Generic[S]):
+class _SessionUsage[S]:
     session: S
     begun_at: float
     used_at: float
@@ -46,7 +43,7 @@ class _SessionUsage(Generic[S]):
         return not self.n_puts and now - self.used_at >= KEEPALIVE_SECONDS
 
 
-class StreamSessions(Generic[S]):
+class StreamSessions[S]:
     """The current upload session, which is replaced after a failed put or when idle."""
 
     def __init__(self, new_session: Callable[[], S], now: Callable[[], float]) -> None:

@@ -8,24 +8,22 @@ from __future__ import annotations
 import inspect
 import os
 from collections.abc import Awaitable, Callable
-from typing import BinaryIO, Protocol, TypeVar
+from typing import BinaryIO, Protocol
 
 from blockstore.arguments.buffers import view_data
 from blockstore.client.stable_file import StableFile
 from blockstore.errors import InvalidArgumentType, InvalidRequest
 from blockstore.runtime.interfaces import Buffer
 
-T = TypeVar("T")
-
 Data = Buffer | os.PathLike[str] | BinaryIO
 """The data that `put` accepts: bytes or another buffer, a path, or a binary file object."""
 
 
 class Offload(Protocol):
-    def __call__(self, work: Callable[[], T], /) -> Awaitable[T]: ...
+    def __call__[T](self, work: Callable[[], T], /) -> Awaitable[T]: ...
 
 
-async def run_inline(work: Callable[[], T], /) -> T:
+async def run_inline[T](work: Callable[[], T], /) -> T:
     """Run `work` in the calling thread, for callers that may block."""
     return work()
 

@@ -5,7 +5,7 @@ Each record is a JSON object in the bucket `blockstore.csi`. docs/formats/bucket
 
 from __future__ import annotations
 
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 
 import msgspec
 
@@ -47,15 +47,12 @@ class _Versioned(msgspec.Struct):
     version: int
 
 
-RecordT = TypeVar("RecordT", bound=CsiRecord)
-
-
 def encode_csi_record(record: CsiRecord) -> bytes:
     """Return the stored form of a record."""
     return msgspec.json.encode(record)
 
 
-def decode_csi_record(record_type: type[RecordT], data: bytes, key: str) -> RecordT:
+def decode_csi_record[RecordT: CsiRecord](record_type: type[RecordT], data: bytes, key: str) -> RecordT:
     """Decode the object named `key`. Raise `Corrupt` or `UnknownFormat` if it is not such a record."""
     description = f"The CSI record {key!r}"
     try:

@@ -30,7 +30,7 @@ Decoders raise `ProtocolViolation` for invalid input and `UnknownFormat` for ano
 from __future__ import annotations
 
 import struct
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from fastcrc import crc32
@@ -73,8 +73,6 @@ assert FRAME_HEADER_BYTES_MAX <= _U32_MAX
 assert FRAME_PAYLOAD_BYTES_MAX <= _U32_MAX
 
 _iscsi = crc32.iscsi
-
-T = TypeVar("T")
 
 
 class FrameWire:
@@ -229,7 +227,7 @@ def _refuse_magic(magic: int) -> BlockStoreError:
     )
 
 
-def _decode(decoder: msgspec.msgpack.Decoder[T], body: Buffer) -> T:
+def _decode[T](decoder: msgspec.msgpack.Decoder[T], body: Buffer) -> T:
     try:
         return decoder.decode(body)
     except (msgspec.MsgspecError, RecursionError, ValueError) as error:

@@ -10,7 +10,6 @@ A new voter must first catch up as a learner, so that it does not delay commits.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 from blockstore.codec.files.raft_messages import MEMBERS, LogEntry, Members, decode_members
 from blockstore.errors import Busy, InvalidRequest
@@ -22,9 +21,6 @@ from blockstore.ids import NodeId
 # (Ongaro's dissertation, section 4.1).
 
 
-Value = TypeVar("Value", int, float)
-
-
 def quorum_size(n_voters: int) -> int:
     return n_voters // 2 + 1
 
@@ -34,7 +30,9 @@ def is_quorum(nodes: Iterable[NodeId], voters: frozenset[NodeId]) -> bool:
     return len(voters.intersection(nodes)) >= quorum_size(len(voters))
 
 
-def reached_by_quorum(voters: Iterable[NodeId], value_of: Callable[[NodeId], Value]) -> Value:
+def reached_by_quorum[Value: (int, float)](
+    voters: Iterable[NodeId], value_of: Callable[[NodeId], Value]
+) -> Value:
     """Return the highest value that a majority of the voters has reached."""
     ranked = sorted((value_of(node) for node in voters), reverse=True)
     return ranked[len(ranked) // 2]  # len // 2 + 1 values are at least this large

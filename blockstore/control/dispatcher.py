@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Coroutine
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 import trio
@@ -110,7 +110,6 @@ SAFETY_WAIT_SECONDS_MAX = 1.0
 SAFETY_RECHECK_SECONDS_PER_VOLUME = 20e-6
 """Pause before waiting calls assess redundancy again. An assessment takes about a twentieth of it."""
 
-M = TypeVar("M")
 
 _Serve = Callable[[], Coroutine[Any, Any, Response | None]]
 """A request handler. It returns None if the response is sent separately."""
@@ -396,14 +395,14 @@ class ControlRoute(NamedTuple):
     handle: Callable[[ControlDispatcher, IncomingCall, Any], None]
 
 
-def _inline(
+def _inline[M](
     message: type[M], roles: frozenset[str], handler: Callable[[ControlDispatcher, IncomingCall, M], None]
 ) -> ControlRoute:
     """Route a request to a method that runs on arrival and arranges the response itself."""
     return ControlRoute(message, roles, handler)
 
 
-def _in_task(
+def _in_task[M](
     message: type[M],
     roles: frozenset[str],
     handler: Callable[[CallContext, IncomingCall, M], Coroutine[Any, Any, Response]],

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from datetime import UTC, datetime
-from typing import Literal, TypeVar
+from typing import Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -78,7 +78,6 @@ TERMS_SKIPPED = 1_000
 """Margin for elections since the last entry of the copy."""
 
 Certainty = Literal["known", "derived", "unknown"]
-R = TypeVar("R", bound=ControlRecord)
 
 
 class RecoveryStatement(msgspec.Struct, frozen=True):
@@ -221,7 +220,7 @@ class _StateBuilder:
         """Set a record in the state that is being rebuilt."""
         self._items[key] = encode_record(record)
 
-    def _all(self, prefix: str, kind: type[R]) -> list[R]:
+    def _all[R: ControlRecord](self, prefix: str, kind: type[R]) -> list[R]:
         """Decode all records of the rebuilt state whose keys start with `prefix`."""
         return [
             decode_record(value, kind, key) for key, value in self._items.items() if key.startswith(prefix)

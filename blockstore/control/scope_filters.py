@@ -6,14 +6,12 @@ Each filter builds a new response from the fields that it lists, so a field that
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from blockstore.codec import messages as m
 from blockstore.codec.scope import Scope, drop_reading, find_role, overlap
 from blockstore.control.state.scopes import filter_choices, find_given_name
 from blockstore.control.state.views import Views
-
-T = TypeVar("T")
 
 _SUMMARIES: Final = (
     "The cluster has no warnings.",
@@ -23,7 +21,7 @@ _SUMMARIES: Final = (
 _WITHHELD: Final = "only a credential without a scope can see the reason"
 
 
-def _keep(scope: Scope, entries: Iterable[T], field: str = "name") -> tuple[T, ...]:
+def _keep[T](scope: Scope, entries: Iterable[T], field: str = "name") -> tuple[T, ...]:
     return tuple(entry for entry in entries if find_role(scope, getattr(entry, field)))
 
 

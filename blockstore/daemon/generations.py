@@ -215,7 +215,7 @@ class NodeGenerations:
             await self._control.offload(
                 partial(write_generation, self._control, self._node, DirectoryGeneration(generation))
             )
-        except (NoSpace, NotFound):  # The disk is full and the file did not exist yet.
+        except NoSpace, NotFound:  # The disk is full and the file did not exist yet.
             return 0
         self._generation = DirectoryGeneration(generation)
         return generation

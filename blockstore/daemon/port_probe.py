@@ -90,7 +90,7 @@ async def _probe(network: Network, backend: NodeBackend, address: Address) -> st
         response = await network.channel(address).call(
             ProbeNode(), (PADDING,), Attempt(backend.clock.now(), seconds=TIMEOUT_SECONDS)
         )
-    except (Busy, ConnectionLost, DeadlineExceeded):
+    except Busy, ConnectionLost, DeadlineExceeded:
         return LARGE_PACKETS
     except BlockStoreError:  # Another program has the port, or the node rejects this one.
         return BLOCKED_PORT

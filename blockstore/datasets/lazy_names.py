@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import SupportsIndex, TypeVar, overload
-
-T = TypeVar("T")
+from typing import SupportsIndex, overload
 
 
-class LazyNames(Sequence[T]):
+class LazyNames[T](Sequence[T]):
     """A read-only sequence of `n` sample names. A slice is a list."""
 
     def __init__(self, n: int, name_at: Callable[[int], T]) -> None:

@@ -71,7 +71,7 @@ class SampleNames(Sequence[str]):
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, list | SampleNames):
             return NotImplemented
-        return len(self) == len(other) and all(map(operator.eq, self, other))
+        return len(self) == len(other) and all(map(operator.eq, self, other, strict=False))
 
     def __repr__(self) -> str:
         return f"<{len(self):,} sample names" + (f" from {self[0]!r} to {self[-1]!r}>" if self else ">")

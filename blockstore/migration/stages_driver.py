@@ -9,7 +9,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
-from typing import TypeVar
 
 from blockstore.client import volume_roles
 from blockstore.client.cluster import ClusterSession, require_volume
@@ -44,13 +43,11 @@ from blockstore.mirroring.volumes.operations import find_volume
 from blockstore.mirroring.volumes.settings_driver import sync_settings
 from blockstore.objects.multipart import count_uploads
 
-T = TypeVar("T")
-
 OnMigrationProgress = Callable[[str, str, int, int], None]
 """A callback that receives a volume's name, `"copying"` or `"comparing"`, and its keys and bytes so far."""
 
 
-async def send_control(cluster: ClusterSession, message: Request[T]) -> T:
+async def send_control[T](cluster: ClusterSession, message: Request[T]) -> T:
     """Send a request to a store's control plane."""
     check_fields(message)
     return await cluster.control(message, cluster.caller.now() + REQUEST_SECONDS)

@@ -9,7 +9,6 @@ case they may or may not have happened.
 from __future__ import annotations
 
 import math
-from typing import TypeVar
 
 from blockstore.client.cluster import ClusterSession
 from blockstore.client.owner_session import OwnerSession
@@ -30,8 +29,6 @@ from blockstore.codec.wire.general_messages import Request, WireStruct, check_fi
 from blockstore.config import MIRROR_INTERVAL_SECONDS
 from blockstore.errors import InvalidRequest
 from blockstore.ids import NodeId, VolumeId
-
-R = TypeVar("R", bound=WireStruct)
 
 
 async def add_peer(
@@ -136,6 +133,6 @@ async def _fetch_listing(cluster: ClusterSession, volume: VolumeId, timeout: Tim
     return await _send(cluster, FetchMirrors(volume), timeout)
 
 
-async def _send(cluster: ClusterSession, message: Request[R], timeout: TimeLimit) -> R:
+async def _send[R: WireStruct](cluster: ClusterSession, message: Request[R], timeout: TimeLimit) -> R:
     check_fields(message)
     return await cluster.control(message, cluster.caller.now() + seconds(timeout))

@@ -10,7 +10,6 @@ import random
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
-from typing import TypeVar
 
 import outcome
 import trio
@@ -31,9 +30,6 @@ from blockstore.runtime.net.rpc_client import RealNetwork
 from blockstore.runtime.net.tls import TrustStore
 from blockstore.runtime.trio_caller import TrioCaller
 from blockstore.version import RELEASE
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 CONNECT_SECONDS = 10.0
 """The longest wait for a peer's first response."""
@@ -81,14 +77,14 @@ async def connect_peer(
     raise error
 
 
-async def run_inside(opening: AbstractAsyncContextManager[R], work: Callable[[R], Awaitable[T]]) -> T:
+async def run_inside[R, T](opening: AbstractAsyncContextManager[R], work: Callable[[R], Awaitable[T]]) -> T:
     """Run `work` in a context, and keep the context's nursery from wrapping its error in a group."""
     async with opening as opened:
         result = await outcome.acapture(work, opened)
     return result.unwrap()
 
 
-async def run_under_trio(cluster: ClusterSession, work: Callable[[ClusterSession], Awaitable[T]]) -> T:
+async def run_under_trio[T](cluster: ClusterSession, work: Callable[[ClusterSession], Awaitable[T]]) -> T:
     """Run `work` under trio with a session of the same store. No work continues after a cancellation."""
     if isinstance(cluster.caller, TrioCaller):
         return await work(cluster)

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from blockstore.client.cluster import ClusterSession
 from blockstore.client.owner_session import OwnerSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.messages import FetchMirrorSettings, FetchSite, SiteState
 from blockstore.codec.wire.general_messages import Request, WireStruct, check_fields
 
-R = TypeVar("R", bound=WireStruct)
 
-
-async def send(cluster: ClusterSession, message: Request[R], timeout: TimeLimit) -> R:
+async def send[R: WireStruct](cluster: ClusterSession, message: Request[R], timeout: TimeLimit) -> R:
     """Send one of the requests in `codec/wire/site_messages.py`."""
     check_fields(message)
     return await cluster.control(message, cluster.caller.now() + seconds(timeout))

@@ -67,7 +67,7 @@ def _decompress(text: str) -> list[int]:
     stream = zlib.decompressobj()
     try:
         columns = stream.decompress(base64.b85decode(text), PARTS_MAX * _SIZE_BYTES + 1)
-    except (ValueError, zlib.error):
+    except ValueError, zlib.error:
         return []
     n_parts, n_extra = divmod(len(columns), _SIZE_BYTES)
     if n_extra or not stream.eof:

@@ -16,7 +16,6 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -54,7 +53,6 @@ from blockstore.runtime.interfaces import Address, Buffer, Caller, IncomingCall,
 from blockstore.runtime.roles import authorize_call
 
 log = logging.getLogger("blockstore.node")
-T = TypeVar("T")
 
 REPAIRS_MAX = 4
 """Concurrent repairs per node. More would only compete for its disks and network."""
@@ -363,7 +361,7 @@ class FragmentRepairer:
         return shards, failure
 
 
-async def _await_callback(start: Callable[[Callable[[T | BlockStoreError], None]], None]) -> T:
+async def _await_callback[T](start: Callable[[Callable[[T | BlockStoreError], None]], None]) -> T:
     """Call `start` with a callback, and return the callback's argument or raise it if it is an error."""
     done = trio.Event()
     outcomes: list[T | BlockStoreError] = []

@@ -21,7 +21,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from types import TracebackType
-from typing import Any, BinaryIO, Self, TypeVar, cast
+from typing import Any, BinaryIO, Self, cast
 
 from blockstore.arguments.boundary import check_arguments
 from blockstore.arguments.buffers import view_data
@@ -39,8 +39,6 @@ from blockstore.public import public
 from blockstore.runtime.machine.fork_safety import no_forks
 from blockstore.runtime.machine.process_id import process_id
 from blockstore.runtime.result_buffer import BytesAssembler
-
-T = TypeVar("T")
 
 RunFetch = Callable[[Callable[[VersionSource], Coroutine[Any, Any, bytes]]], bytes]
 """A function that runs an async fetch with the bucket's session and blocks for the result."""
@@ -398,7 +396,7 @@ class ObjectWriter(io.BufferedIOBase):
                 return self._put(draft)
             return draft.parts.commit(draft.metadata, is_new=draft.mode.begins == "x")
 
-    def _change(self, work: Callable[[Any], T], argument: object) -> T:
+    def _change[T](self, work: Callable[[Any], T], argument: object) -> T:
         """Run a step whose interruption leaves the contents undefined, so that they must never be stored."""
         self._is_changing = True
         try:

@@ -13,7 +13,7 @@ import logging
 import operator
 import os
 from collections.abc import Callable, Coroutine
-from typing import Any, BinaryIO, NamedTuple, Protocol, TypeVar
+from typing import Any, BinaryIO, NamedTuple, Protocol
 
 from blockstore.client.segment_writer import JoinSource, check_size_limit
 from blockstore.errors import BlockStoreError, InvalidRequest
@@ -23,7 +23,6 @@ from blockstore.objects.file_uploads import FileUpload, FileUploads
 from blockstore.runtime.machine.process_id import process_id
 
 log = logging.getLogger("blockstore.api")
-T = TypeVar("T")
 
 PART_BYTES = 16 * MiB
 
@@ -37,7 +36,7 @@ SPARE_DOWNLOADS = 8
 class RunUpload(Protocol):
     """A function that runs one async step of an upload and blocks for the result."""
 
-    def __call__(self, work: Callable[[FileUploads], Coroutine[Any, Any, T]], /) -> T: ...
+    def __call__[T](self, work: Callable[[FileUploads], Coroutine[Any, Any, T]], /) -> T: ...
 
 
 class UploadTarget(NamedTuple):
@@ -151,7 +150,7 @@ class PartWriter:
         self._n_downloads += 1
         return self._call(lambda uploads: uploads.fetch_part(self._upload, self._uploaded[index]))
 
-    def _call(self, work: Callable[[FileUploads], Coroutine[Any, Any, T]]) -> T:
+    def _call[T](self, work: Callable[[FileUploads], Coroutine[Any, Any, T]]) -> T:
         """Run a step of the upload. Only one process may do so, or each would replace the other's parts."""
         if process_id() != self._process:
             raise InvalidRequest(

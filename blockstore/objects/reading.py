@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from enum import Enum
 from operator import index
-from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, Self, overload
 
 from blockstore.arguments.boundary import check_methods
 from blockstore.client.reads.index_fetch import PAGE_KEYS
@@ -49,8 +49,6 @@ POSITION_MAX = 2**62
 NameOrRange = str | tuple[str, int, int | None]
 """An item for `read_many`: a name, or a name with a byte range."""
 
-D = TypeVar("D")
-
 
 class _NoDefault(Enum):
     NO_DEFAULT = "NO_DEFAULT"
@@ -61,8 +59,6 @@ class _NoDefault(Enum):
 
 NO_DEFAULT: Any = _NoDefault.NO_DEFAULT
 """The default of `get(default=)`, with which a missing object raises an error."""
-
-ListingItemT = TypeVar("ListingItemT", ObjectInfo, ObjectInfo | CommonPrefix, covariant=True)
 
 
 @check_methods
@@ -93,7 +89,7 @@ class ReadMethods:
         timeout: TimeLimit = OPERATION_SECONDS,
     ) -> bytes: ...
     @overload
-    async def get(
+    async def get[D](
         self,
         name: str,
         *,
@@ -380,7 +376,7 @@ class PageCursor:
 
 
 @public("blockstore.aio")
-class Listing(NeedsNoAwait, Generic[ListingItemT]):
+class Listing[ListingItemT: (ObjectInfo, ObjectInfo | CommonPrefix)](NeedsNoAwait):
     """An async iterator over the results of `Bucket.list` or `Snapshot.list`. It fetches pages as needed."""
 
     _usage = "async for entry in bucket.list(...):"

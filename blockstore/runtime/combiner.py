@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Hashable, Sequence
-from typing import Generic, TypeVar
 
 from blockstore.ids import KiB
 from blockstore.runtime.deadlines import Deadline, SoftDeadline
@@ -26,12 +25,8 @@ CONCURRENT_READS_MIN = 4
 
 BATCH_READS_MAX = 32
 
-GroupT = TypeVar("GroupT", bound=Hashable)
-ReadT = TypeVar("ReadT")
-ResultT = TypeVar("ResultT")
 
-
-class _Batch(Generic[ReadT, ResultT]):
+class _Batch[ReadT, ResultT]:
     """The reads of one request, and the tasks that wait for its results."""
 
     __slots__ = ("reads", "results", "until", "waiters")
@@ -42,7 +37,7 @@ class _Batch(Generic[ReadT, ResultT]):
         self.waiters: list[Notifier] = []
 
 
-class ReadCombiner(Generic[GroupT, ReadT, ResultT]):
+class ReadCombiner[GroupT: Hashable, ReadT, ResultT]:
     """The open batches of one client. Only reads of the same group share a request."""
 
     def __init__(self, caller: Caller) -> None:

@@ -9,13 +9,10 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable
 from types import MethodType
-from typing import ParamSpec, TypeVar, cast
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from typing import cast
 
 
-def weak_callback(method: Callable[P, T]) -> Callable[P, T]:
+def weak_callback[**P, T](method: Callable[P, T]) -> Callable[P, T]:
     """Return a callback for a bound method that does not keep the method's object alive.
 
     An object passes this to its own parts. Calling it after the object was freed raises `ReferenceError`.

@@ -53,7 +53,7 @@ async def accept(listening: socket.socket) -> socket.socket:
         await trio.lowlevel.wait_readable(listening)
         try:
             sock, _ = listening.accept()
-        except (BlockingIOError, ConnectionError):
+        except BlockingIOError, ConnectionError:
             continue
         except OSError as error:
             log.warning("accept_failed why=%r", str(error))

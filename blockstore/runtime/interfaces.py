@@ -13,14 +13,12 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import astuple, dataclass
 from functools import lru_cache
-from typing import Any, Final, Literal, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, Literal, NamedTuple, Protocol
 
 from blockstore.errors import BlockStoreError, InvalidRequest
 from blockstore.ids import NodeId
 from blockstore.runtime.deadlines import CallDeadline
 from blockstore.runtime.disk_latency import LatencySamples
-
-T = TypeVar("T")
 
 Buffer = bytes | bytearray | memoryview
 Message = Any
@@ -568,7 +566,7 @@ class DiskIo(Protocol):
     @property
     def path(self) -> str: ...
 
-    async def offload(self, work: Callable[[], T]) -> T:
+    async def offload[T](self, work: Callable[[], T]) -> T:
         """Run blocking `work` in a worker thread and return its result."""
         ...
 

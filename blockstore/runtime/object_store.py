@@ -145,7 +145,7 @@ class DirectoryStore:
         """Yield the files below `folder` recursively, skipping temporary ones and the system's."""
         try:
             entries = os.scandir(self.directory / folder)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return
         with entries:
             for entry in entries:

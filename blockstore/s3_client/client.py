@@ -303,7 +303,7 @@ def _parse_time(text: str) -> datetime | None:
     """Return None for an invalid time, which must fail only the requests that need it."""
     try:
         time: datetime = parse_timestamp(text)
-    except (ValueError, OverflowError, RuntimeError):
+    except ValueError, OverflowError, RuntimeError:
         return None
     return time
 

@@ -7,7 +7,7 @@ import os
 import random
 import threading
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from blockstore.backoff import Backoff
 from blockstore.errors import ConnectionLost, InvalidRequest, Unavailable
@@ -19,7 +19,6 @@ from blockstore.s3_client.settings import read_settings
 if TYPE_CHECKING:
     from blockstore.s3_client.client import S3Client
 
-T = TypeVar("T")
 
 log = logging.getLogger("blockstore.s3")
 
@@ -66,7 +65,7 @@ class S3Retry:
         """Stop retrying. From now on each request gets one attempt."""
         self._cancelled.set()
 
-    def run(self, attempt: Callable[[], T]) -> T:
+    def run[T](self, attempt: Callable[[], T]) -> T:
         """Return the result of `attempt`, retrying with backoff while it raises Unavailable."""
         started, backoff = self._clock(), Backoff(PAUSE_SECONDS, PAUSE_SECONDS_MAX, random.random)
         n_malformed = 0
@@ -154,11 +153,11 @@ class S3Connection:
         """The start of the keys of all files."""
         return f"{self.prefix}/" if self.prefix else ""
 
-    def request(self, name: str, work: Callable[[S3Client], T]) -> T:
+    def request[T](self, name: str, work: Callable[[S3Client], T]) -> T:
         """Call `work`, retrying transient failures. Errors become BlockStoreError, and mention `name`."""
         return self.retry.run(lambda: self.try_once(name, work))
 
-    def try_once(self, name: str, work: Callable[[S3Client], T]) -> T:
+    def try_once[T](self, name: str, work: Callable[[S3Client], T]) -> T:
         """Call `work` once, and convert its errors."""
         try:
             return work(self._client)

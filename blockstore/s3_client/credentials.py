@@ -93,7 +93,7 @@ class AwsSession:
         """Return True if the profile names a source of credentials, even one that fails."""
         try:
             return self._load_profile_credentials() is not None
-        except (BotoCoreError, OSError, ValueError):
+        except BotoCoreError, OSError, ValueError:
             return True
 
     def _load_profile_credentials(self) -> Any:

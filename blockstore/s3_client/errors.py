@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from blockstore.errors import (
     BlockStoreError,
     ConnectionLost,
@@ -20,8 +18,6 @@ from blockstore.s3_client.responses import (
     S3Failure,
     UntrustedCertificate,
 )
-
-E = TypeVar("E", bound=BlockStoreError)
 
 _EXPIRED = (
     "the temporary credentials have expired",
@@ -184,6 +180,6 @@ def _is_permanent(response: S3ErrorResponse) -> bool:
     return 400 <= response.status < 500 or response.status in _PERMANENT_STATUSES
 
 
-def _advise(error: E, next_step: str) -> E:
+def _advise[E: BlockStoreError](error: E, next_step: str) -> E:
     error.next_step = next_step
     return error

@@ -102,5 +102,5 @@ def parse_entry(element: ElementTree.Element, *, is_encoded: bool) -> S3ListEntr
             datetime.fromisoformat(element.findtext("LastModified", "")).timestamp(),
             element.findtext("ETag", "").strip('"'),
         )
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise MalformedResponse(f"it listed {key[:200]!r} with an invalid size or time") from None

@@ -172,7 +172,7 @@ def _read_encryption(variables: Mapping[str, str]) -> tuple[dict[str, str | bool
         text = variables.get("AWS_SSE_CUSTOMER_KEY_BASE64", "")
         try:
             key = base64.b64decode(text, validate=True)
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             key = b""
         if not key:
             raise _refuse("The encryption sse-c needs a key in AWS_SSE_CUSTOMER_KEY_BASE64, in Base64.")

@@ -13,7 +13,7 @@ import hashlib
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal
 
 from blockstore.codec.crc64 import crc64nvme
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, PermissionDenied, Unavailable
@@ -29,7 +29,6 @@ from blockstore.s3_client.responses import MalformedResponse, S3ErrorResponse
 if TYPE_CHECKING:
     from blockstore.s3_client.client import S3Client
 
-T = TypeVar("T")
 
 PROBE = "clock"
 """The object that is written to read the server's time and to test `If-None-Match`. Listings omit it."""
@@ -180,7 +179,7 @@ class BucketStore:
                 raise MalformedResponse("it sent the status 404 for a file that it lists") from None
             raise
 
-    def _request_file(self, name: str, work: Callable[[S3Client], T]) -> T:
+    def _request_file[T](self, name: str, work: Callable[[S3Client], T]) -> T:
         """Run a read, and tell a missing file from a forbidden one.
 
         Amazon denies access to a missing object unless the key may list the whole bucket.

@@ -92,7 +92,7 @@ def keeps_deleted(files: ObjectStore) -> bool:
     """Return True if the store is known to keep deleted files as noncurrent versions."""
     try:
         return isinstance(files, BucketStore) and bool(fetch_versioning_status(files.connection))
-    except (PermissionDenied, NotFound, InvalidRequest):
+    except PermissionDenied, NotFound, InvalidRequest:
         return False
 
 

@@ -19,6 +19,6 @@ def normalize_zone(name: str) -> str:
     name = name.strip()
     try:
         return zoneinfo.ZoneInfo(name).key if name else ""
-    except (ValueError, KeyError, OSError):
+    except ValueError, KeyError, OSError:
         key = name.lower().replace(" ", "_")
         return next((zone for zone in zoneinfo.available_timezones() if zone.lower() == key), name)

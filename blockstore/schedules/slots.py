@@ -115,7 +115,7 @@ def local_zone() -> str:
 
     try:
         named = tzlocal.get_localzone_name() or ""
-    except (KeyError, ValueError):  # The system's configuration is conflicting or empty.
+    except KeyError, ValueError:  # The system's configuration is conflicting or empty.
         named = ""
     return next((name for name in (named, FALLBACK_ZONE) if name and _shows_local_time(name)), "")
 
@@ -155,7 +155,7 @@ def _shows_local_time(name: str) -> bool:
     """
     try:
         zone, now = ZoneInfo(name), datetime.now().timestamp()
-    except (ValueError, KeyError, OSError):
+    except ValueError, KeyError, OSError:
         return False
     return all(
         datetime.fromtimestamp(moment) == datetime.fromtimestamp(moment, zone).replace(tzinfo=None)

@@ -226,7 +226,7 @@ class _TreeDownload:
             return self._tree.stat(path).st_ino == status.st_ino
         except NotFound:
             raise
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
 
     @contextmanager

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable, Iterable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from blockstore.sync.filter_rules import PathFilter
 
@@ -12,9 +12,6 @@ from blockstore.sync.filter_rules import PathFilter
 class PathEntry(Protocol):
     @property
     def path(self) -> str: ...
-
-
-Entry = TypeVar("Entry", bound=PathEntry)
 
 
 def build_selection(rules: Iterable[str], names: Iterable[str] | None) -> PathFilter:
@@ -29,7 +26,9 @@ class EntryFilter:
         self._selection, self._root = selection, root.rstrip("/")
         self._not_found = set(selection.names or ())
 
-    def of(self, entries: Iterable[Entry], is_folder: Callable[[Entry], bool]) -> list[Entry]:
+    def of[Entry: PathEntry](
+        self, entries: Iterable[Entry], is_folder: Callable[[Entry], bool]
+    ) -> list[Entry]:
         """Return the entries that the filter includes, and mark all given names as found."""
         if not self._selection:
             return list(entries)

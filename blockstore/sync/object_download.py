@@ -50,7 +50,7 @@ class ObjectDownloader:
                 contents = await self._source.read_many(
                     [self._source_prefix + change.name for change in batch]
                 )
-            except (NotFound, Corrupt):
+            except NotFound, Corrupt:
                 pass  # Fetch individually, so that only the failing objects are skipped.
             else:
                 for change, content in zip(batch, contents, strict=True):

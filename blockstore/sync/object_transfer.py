@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
-from typing import Any, BinaryIO, Protocol, TypeVar, cast
+from typing import Any, BinaryIO, Protocol, cast
 
 from blockstore.api.volumes.volume import VolumeBase
 from blockstore.client.value_source import BytesSource, FileSource
@@ -18,9 +18,6 @@ from blockstore.objects.reading import ReadMethods
 from blockstore.runtime.loop.async_compat import is_under_asyncio, run_in_loop
 from blockstore.runtime.loop.lazy_trio import trio
 from blockstore.sync.reporting import ProgressReporter
-
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 IN_FLIGHT = 16
 """On two cores, more concurrent small puts than this add latency but little throughput."""
@@ -42,7 +39,7 @@ class WritableBucket(Protocol):
     async def delete_many(self, names: Iterable[str]) -> int: ...
 
 
-async def run_with_async_bucket(bucket: Any, work: Callable[[Any], Awaitable[Result]]) -> Result:
+async def run_with_async_bucket[Result](bucket: Any, work: Callable[[Any], Awaitable[Result]]) -> Result:
     """Run `work` with an async bucket or snapshot, or with the async bucket behind a `ThreadedBucket`."""
     return await (work(bucket) if isinstance(bucket, ReadMethods) else bucket._run(work))
 
@@ -62,7 +59,7 @@ async def put_copy(
     await run_with_async_bucket(bucket, put)
 
 
-async def run_concurrently(
+async def run_concurrently[Item](
     items: Iterable[Item], work: Callable[[Item], Awaitable[None]], n: int = IN_FLIGHT
 ) -> None:
     """Run `work` on every item, starting in order, with at most `n` calls in flight."""

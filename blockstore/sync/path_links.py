@@ -82,5 +82,5 @@ def ignoring_inaccessible() -> Generator[None]:
         yield
     except BlockStoreError:
         raise
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
+    except FileNotFoundError, NotADirectoryError, PermissionError:
         pass

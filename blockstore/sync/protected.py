@@ -68,7 +68,7 @@ def why_protected(path: str | Path) -> str:
     """Describe the protected file or directory at `path`, or return "". Its parents are not examined."""
     try:
         status = os.lstat(path)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
     if reason := _reasons.get().get((status.st_dev, status.st_ino)):
         return reason

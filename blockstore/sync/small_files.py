@@ -50,7 +50,7 @@ class SmallFileBatch:
         results: Sequence[tuple[TreeEntry, bytes] | None]
         try:
             results = self._tree._read_files(self._folder, names)
-        except (Corrupt, PermissionError):  # The separate copies identify and report the file.
+        except Corrupt, PermissionError:  # The separate copies identify and report the file.
             results = [None] * len(names)
         for name, result in zip(names, results, strict=True):
             self._write(name, result)

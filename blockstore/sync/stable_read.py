@@ -10,7 +10,7 @@ import hashlib
 import os
 import time
 from collections.abc import Callable
-from typing import BinaryIO, NamedTuple, TypeVar
+from typing import BinaryIO, NamedTuple
 
 from blockstore.backoff import backoff_delay
 from blockstore.client.stable_file import READ_ATTEMPTS_MAX, FileStamp
@@ -18,8 +18,6 @@ from blockstore.codec.checksum import crc32c
 from blockstore.devices.sparse_file import read_fully, read_spans
 from blockstore.errors import FileChanged
 from blockstore.ids import MiB
-
-T = TypeVar("T")
 
 PAUSE_SECONDS_MIN = 0.015
 """The first pause before rereading a file. The pauses double each time and total half a second."""
@@ -99,7 +97,7 @@ def _ignore(*_: object) -> None:
     pass
 
 
-def _read_stable(
+def _read_stable[T](
     file: BinaryIO,
     read: Callable[[int], T],
     read_again: Callable[[int], T],

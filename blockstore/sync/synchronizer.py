@@ -20,16 +20,13 @@ from enum import Enum, auto
 from functools import lru_cache, partial
 from itertools import groupby
 from posixpath import basename, dirname
-from typing import Generic, Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 
 from blockstore.portability import is_system_name
 from blockstore.sync.extraneous import Extraneous, nothing_to_copy, with_parents
 from blockstore.trees.metadata import list_if_present
 
 _CACHED_LISTINGS_MAX = 64
-
-Entry = TypeVar("Entry")
-Result = TypeVar("Result")
 
 
 class ComparisonResult(Enum):
@@ -52,7 +49,7 @@ class SyncChange(NamedTuple):
     checksum: str = ""
 
 
-class SyncPlanner(ABC, Generic[Entry]):
+class SyncPlanner[Entry](ABC):
     """Compares a source with a target, one directory at a time.
 
     Paths are relative to the two top directories, whose own path is empty. An adapter for a flat namespace
@@ -253,7 +250,7 @@ class SyncPlanner(ABC, Generic[Entry]):
             return None
 
 
-def sync_steps(
+def sync_steps[Result](
     extraneous: Extraneous, copy: Callable[[], Result], delete: Callable[[Sequence[str]], Result]
 ) -> list[Callable[[], Result]]:
     """Return the steps that make the target match the source. `copy` and `delete` may be blocking or async.

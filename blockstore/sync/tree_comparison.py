@@ -46,7 +46,7 @@ class TreeComparison:
             return result is ComparisonResult.EQUAL
         try:
             return self._compare_bytes(entry, local_path)
-        except (Corrupt, FileChanged):
+        except Corrupt, FileChanged:
             return False
         except OSError as error:
             if isinstance(error, BlockStoreError) or (self._is_upload and error.filename == local_path):

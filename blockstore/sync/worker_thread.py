@@ -7,15 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from blockstore.models.tree import AnyPath
 from blockstore.runtime.loop.async_compat import run_in_loop, run_in_thread, run_sync_in_loop
 from blockstore.sync.callbacks import Copied, OnProgress, OnSkipped, ignore_copy_progress
 from blockstore.trees.atomic_write import AtomicFileWriter
 from blockstore.trees.context import TreeContext
-
-T = TypeVar("T")
 
 
 async def copy_in_thread(
@@ -56,6 +54,6 @@ class _BlockingTreeProxy:
         """Return an `AtomicFileWriter` for the tree."""
         return AtomicFileWriter(self._run)
 
-    def _run(self, work: Callable[[TreeContext], Coroutine[Any, Any, T]]) -> T:
+    def _run[T](self, work: Callable[[TreeContext], Coroutine[Any, Any, T]]) -> T:
         """Run `work` with the tree's context in its event loop and block until it returns."""
         return run_in_loop(work, self._context)

@@ -96,7 +96,7 @@ async def reveal_deferred_files(
         return False
     try:
         await recall_lease(session, volume, folder.ino, folder.writes, timeout)
-    except (NoSpace, PermissionDenied, ReadOnlyVolume):
+    except NoSpace, PermissionDenied, ReadOnlyVolume:
         return False
     return True
 

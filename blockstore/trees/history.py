@@ -47,7 +47,7 @@ async def fetch_path_history(
     for tree in trees:
         try:
             status = await stat_path(tree, path, timeout, follow_symlinks=False)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             status = None
         record = tree.record
         if versions and is_same_version(versions[-1].stat, status):

@@ -131,4 +131,4 @@ class SpanCachingSession(IndexedTreeSession):
                 return None
             response.payload.release()
             locations = self._spans.add(op.keys, unpack_lookup(op, response), now)
-        return [*versions, *map(SpanLocation.to_version, locations, span_keys, ranges[1:])]
+        return [*versions, *map(SpanLocation.to_version, locations, span_keys, ranges[1:], strict=False)]

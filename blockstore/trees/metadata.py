@@ -7,7 +7,6 @@ import os
 import stat
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import TypeVar
 
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import NEW_READER, Entry, ListKeys
@@ -30,7 +29,6 @@ from blockstore.trees.file_handle import stat_of
 from blockstore.trees.storage import LOOKUP_ATTEMPTS_MAX
 
 INODES_PER_REQUEST = 250
-Listing = TypeVar("Listing")
 
 MISSING_PATH_ERRNOS = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 
@@ -233,7 +231,7 @@ async def set_xattrs(
     await apply_change(tree, judge, timeout)
 
 
-def list_if_present(list_directory: Callable[[str], Listing], path: str) -> Listing | None:
+def list_if_present[Listing](list_directory: Callable[[str], Listing], path: str) -> Listing | None:
     """List `path`, or return None if it is no longer a directory. Its contents may exist under another name.
 
     Raises:
@@ -243,5 +241,5 @@ def list_if_present(list_directory: Callable[[str], Listing], path: str) -> List
         return list_directory(path)
     except NotFound:
         raise
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None

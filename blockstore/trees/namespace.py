@@ -64,7 +64,7 @@ async def make_directory(
             raise
         await make_directory(tree, parent, DIRECTORY_MODE, timeout, parents=True, exist_ok=True)
         await make_directory(tree, path, mode, timeout, exist_ok=exist_ok)
-    except (FileExistsError, NotADirectoryError):  # The latter also stands for a link before a final slash.
+    except FileExistsError, NotADirectoryError:  # The latter also stands for a link before a final slash.
         if not exist_ok or not (await resolve_existing(tree, path, timeout))[1].is_directory:
             raise
 

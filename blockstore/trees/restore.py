@@ -145,7 +145,7 @@ class PathRestore:
             await stat_path(self._live, path, self._timeout, follow_symlinks=False)
         except NotFound:
             raise
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
         return True
 

@@ -119,7 +119,7 @@ class MissingPathRestore:
         restore = self._new_restore()
         try:
             await restore.restore(path, target, replace=False, dry_run=self._dry_run)
-        except (FileExistsError, NotADirectoryError):
+        except FileExistsError, NotADirectoryError:
             return False
         self._n_added += restore.n_names
         return True
@@ -132,7 +132,7 @@ class MissingPathRestore:
             return (await resolve_path(self._live, path, self._timeout, follow=False)).inode
         except NotFound:
             raise
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
 
     def _try_judge(self, path: str, original: Inode, existing: Inode) -> bool:

@@ -7,7 +7,7 @@ consults the environment and the configuration file.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -18,10 +18,9 @@ from blockstore_cli.short_help import FullSummaryCommand
 from blockstore_cli.startup_gc import without_collections
 from blockstore_cli.suggestions import SuggestingGroup
 
-if TYPE_CHECKING:  # Python 3.15 resolves `blockstore.Store` in a dataclass field, which imports the client.
+if TYPE_CHECKING:  # Python resolves `blockstore.Store` in a dataclass field, which imports the client.
     from blockstore import Store
 
-OptionValue = TypeVar("OptionValue")
 
 SERVER_COMMANDS = ("serve", "mount")
 """The names of the commands that run the daily expiry pass of an embedded store."""
@@ -156,7 +155,7 @@ def example(*lines: str) -> str:
     return "\b\nExample:\n" + "\n".join(f"  {line}" for line in lines)
 
 
-def _global_option(flag: str, name: str, **attributes: Any) -> click.Option:
+def _global_option[OptionValue](flag: str, name: str, **attributes: Any) -> click.Option:
     """Return an option that stores its value in `CliSettings`, wherever it appears on the command line."""
 
     def store_value(context: click.Context, parameter: click.Parameter, value: OptionValue) -> OptionValue:

@@ -79,7 +79,7 @@ def parse_times(text: str) -> Sequence[datetime]:
             or _parse_named_month(text.lower())
             or _parse_iso(_to_iso(text))
         )
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return ()
     return (
         (parsed,)
@@ -103,7 +103,7 @@ def parse_future_times(text: str) -> Sequence[datetime]:
             seconds = parse_duration(rest)
             return () if seconds is None else (now.astimezone() + timedelta(seconds=seconds),)
         clock = _TWELVE_HOURS.sub(_to_24_hours, text.strip())
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return ()
     times, match = parse_times(text), _DAY_AND_TIME.fullmatch(clock)
     if times and match and not match["day"]:
@@ -273,5 +273,5 @@ def _is_unambiguous(local: datetime) -> bool:
     """
     try:
         return local.replace(fold=0).timestamp() >= local.replace(fold=1).timestamp()
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         return True  # The time is outside the range of timestamps.

@@ -2,7 +2,8 @@
 #
 #   docker build -f packaging/container/Dockerfile -t blockstore:0.7.0 .
 FROM debian:bookworm-slim AS build
-RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates python3-pip python3-venv
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates
+COPY --from=mambaorg/micromamba:2 /bin/micromamba /usr/local/bin/
 COPY . /source
 RUN COMPRESSION=none /source/packaging/build-deb /deb \
  && /source/packaging/container/build-root /deb/*.deb /image \

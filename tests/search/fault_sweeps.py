@@ -21,7 +21,7 @@ from pathlib import Path
 
 from tests.support.fault_sweeps.runner import FAILED, CaseResult, open_runner
 from tests.support.paths import ROOT
-from tests.support.processes.release import released
+from tests.support.processes.release import source_of
 
 MODULE = "tests.search.fault_sweeps"
 PROGRESS_SECONDS = 30
@@ -46,7 +46,7 @@ def _select_source(commit: str | None) -> None:
     """Restart this process with the source to test and a fixed hash seed, unless it has them already."""
     variables = {"PYTHONHASHSEED": "0"}
     if commit:
-        variables.update(assignment.split("=", 1) for assignment in released(commit)[1:])
+        variables.update(assignment.split("=", 1) for assignment in source_of(commit)[1:])
         variables["PYTHONPATH"] += f"{os.pathsep}{ROOT}"
     if not variables.items() <= os.environ.items():
         os.execve(sys.executable, [sys.executable, "-m", MODULE, *sys.argv[1:]], os.environ | variables)

@@ -17,7 +17,6 @@ from blockstore.gateway.csi.messages import (
     CsiRoute,
     EnumValue,
     MountVolume,
-    ResponseT,
     VolumeCapability,
 )
 from blockstore.gateway.csi.server import serve_grpc
@@ -36,7 +35,7 @@ class CsiClient:
     def __exit__(self, *_: object) -> None:
         self._channel.close()
 
-    def call(self, call: CsiCall[Any, ResponseT], **fields: Any) -> ResponseT:
+    def call[ResponseT](self, call: CsiCall[Any, ResponseT], **fields: Any) -> ResponseT:
         """Make a call with these request fields, once the server listens. Raise CsiError if it fails."""
         response = self.call_raw(call.path, encode_message(call.request_type(**fields)))
         return decode_message(call.response_type, response)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from itertools import count
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import pytest
 
@@ -18,8 +18,6 @@ from blockstore.gateway.csi.messages import AccessMode, CsiSnapshot, CsiVolume
 from blockstore.ids import MiB
 from tests.support.csi_client import CsiClient, mount_capability, serving
 from tests.support.waiting import wait_for
-
-T = TypeVar("T")
 
 READ_ONLY = AccessMode.MULTI_NODE_READER_ONLY
 
@@ -150,7 +148,7 @@ def interleave(
     return next(steps) > step
 
 
-def retried(call: Callable[[], T]) -> T:
+def retried[T](call: Callable[[], T]) -> T:
     """Repeat a call as a sidecar does."""
 
     def attempt() -> T | CsiError:

@@ -23,7 +23,7 @@ import yaml
 from blockstore.gateway.csi import messages
 from blockstore.gateway.csi.messages import AccessMode
 from tests.support.csi_client import CsiClient, mount_capability
-from tests.support.pidfd import pidfd_open
+from tests.support.system_calls import pidfd_open
 from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 COMMAND = (sys.executable, "-m", "blockstore_cli.main", "csi")

@@ -19,6 +19,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+from blockstore.portability import read_cached
+
 
 def wrapper(delays: Path) -> tuple[str, ...]:
     """Return the command prefix for `LocalNode.wrapper`."""
@@ -46,13 +48,12 @@ def main() -> None:
     def is_direct(fd: int) -> bool:
         return bool(fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_DIRECT)
 
-    read = os.preadv
-
     def is_read_from_device(fd: int, buffers: Any, offset: int, flags: int = 0) -> bool:
         if flags or is_direct(fd):
             return not flags
         try:
-            return read(fd, buffers, offset, os.RWF_NOWAIT) < sum(map(len, buffers))
+            n_bytes = sum(map(len, buffers))
+            return read_cached(fd, bytearray(n_bytes), offset) < n_bytes
         except OSError:
             return True  # not entirely in the page cache
 

@@ -19,7 +19,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import IO, Any
 
-from tests.support.pidfd import pidfd_open, pidfd_send_signal
+from tests.support.system_calls import pidfd_open, pidfd_send_signal
 
 REQUEST_BYTES_MAX = 1 << 20
 

@@ -11,12 +11,10 @@ import socket
 import threading
 from collections.abc import Callable, Coroutine, Generator, Iterable
 from contextlib import contextmanager, suppress
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 from unittest import mock
 
 from blockstore.runtime.net import rpc_client
-
-T = TypeVar("T")
 
 BUFFER_SECONDS = 0.03
 """How far a connection may run ahead of the link. This keeps the link busy when the proxy wakes late."""
@@ -114,7 +112,7 @@ class LinkProxy:
         with redirected({target: self.forward(target) for target in targets}):
             yield
 
-    def _run(self, work: Coroutine[Any, Any, T]) -> T:
+    def _run[T](self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
     def _spawn(

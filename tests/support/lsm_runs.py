@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from blockstore.codec.files.run_file import RunEntry, RunInfo, decode_index
 from blockstore.codec.messages import Extent, Placement
@@ -17,8 +16,6 @@ from blockstore.volume.lsm.versioned_map import VersionedMap
 
 EXTENT_BYTES = 50
 """Small enough that blocks cross extent boundaries."""
-
-T = TypeVar("T")
 
 
 class RunStore:
@@ -81,7 +78,7 @@ class RunStore:
             self.n_fetched += last - first
             run.cache_blocks(first, last, self.data_of(run, first, last))
 
-    def asked(self, ask: Callable[[], T]) -> T:
+    def asked[T](self, ask: Callable[[], T]) -> T:
         """Call the function, fetching missing blocks and retrying until it returns."""
         while True:
             try:

@@ -10,19 +10,15 @@ import gc
 import multiprocessing
 import os
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
 
 from blockstore.runtime.machine.malloc_tuning import keep_freed_memory
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 def n_processes() -> int:
     return 1 if "PYTEST_XDIST_WORKER" in os.environ else min(2, os.cpu_count() or 1)
 
 
-def spread(
+def spread[T, R](
     run: Callable[[T], R], tasks: Iterable[T], processes: int | None = None, *, collects: bool = False
 ) -> Iterator[R]:
     """Yield the result of `run` for each task, in order of completion.

@@ -10,9 +10,6 @@ import inspect
 import os
 import time
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 LIMIT_VARIABLE = "TEST_HANG_SECONDS"
 LIMIT_SECONDS = int(os.environ.get(LIMIT_VARIABLE, "420"))
@@ -26,7 +23,7 @@ ASYNC_POLL_SECONDS = 0.01
 """Shorter, because most async conditions only read the memory of the test's own process."""
 
 
-def wait_for(
+def wait_for[T](
     fetch: Callable[[], T],
     holds: Callable[[T], object],
     description: str = "another answer",
@@ -45,14 +42,14 @@ def wait_for(
     return answer
 
 
-def wait_until(
+def wait_until[T](
     holds: Callable[[], T], description: str = "another answer", *, poll_seconds: float = POLL_SECONDS
 ) -> T:
     """Poll until `holds` returns a true value, and return it."""
     return wait_for(holds, bool, description, poll_seconds=poll_seconds)
 
 
-async def async_wait_for(
+async def async_wait_for[T](
     fetch: Callable[[], T | Awaitable[T]],
     holds: Callable[[T], object],
     *,
@@ -86,7 +83,7 @@ async def async_wait_for(
     raise AssertionError(f"Timed out. Last answer: {answer!r}")
 
 
-async def async_wait_until(
+async def async_wait_until[T](
     holds: Callable[[], T | Awaitable[T]],
     *,
     poll_seconds: float = ASYNC_POLL_SECONDS,

@@ -16,7 +16,7 @@ import time
 from contextlib import suppress
 
 from tests.support.paths import ROOT
-from tests.support.pidfd import pidfd_open, pidfd_send_signal
+from tests.support.system_calls import pidfd_open, pidfd_send_signal
 
 KILL_SECONDS_MAX = 10
 EMPTY_SCANS = 4

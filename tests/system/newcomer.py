@@ -29,6 +29,7 @@ PAGES = {
 DEBIAN = ROOT / "build" / "debian"
 NAME = "newcomer"
 CLONE = f"/home/{NAME}/blockstore"
+PYTHON = "/opt/python"
 SHELL = (
     *("chroot", f"--userspec={NAME}:{NAME}", str(DEBIAN)),
     *(
@@ -39,7 +40,7 @@ SHELL = (
         f"USER={NAME}",
         "LANG=C.UTF-8",
     ),
-    *("PATH=/usr/local/bin:/usr/bin:/bin", "bash"),
+    *(f"PATH={PYTHON}/bin:/usr/local/bin:/usr/bin:/bin", "bash"),
 )
 MOUNTS = {"proc": "proc", "sys": "sysfs", "dev/pts": "devpts"}
 PORTS = (*range(7440, 7452), 9000)
@@ -52,10 +53,11 @@ PIP_SETTING = re.compile(
 
 
 def make_debian() -> None:
-    """Install a minimal Debian of the host's release, with a user who may `sudo`."""
+    """Install a minimal Debian of the host's release, with Python 3.15 and a user who may `sudo`."""
     install(mmdebstrap="mmdebstrap")
     run("mount", "-t", "tmpfs", "tmpfs", DEBIAN)
     bootstrap(DEBIAN, "--include=ca-certificates,sudo", "--skip=cleanup/apt")
+    run(ROOT / "packaging" / "install-python", f"{DEBIAN}{PYTHON}", PYTHON)
     for path, kind in MOUNTS.items():
         run("mount", "-t", kind, kind, DEBIAN / path)
     for name in ("resolv.conf", "hosts"):

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial, update_wrapper
-from typing import ParamSpec
 
 from blockstore.api import aio_opening
 from blockstore.api.aio_opening import DeferredOpen, StoreTarget
@@ -30,10 +29,8 @@ from blockstore.runtime.net.blocking_handshake import DialSettings
 from blockstore.runtime.net.under_asyncio.caller import AsyncioCaller
 from blockstore.runtime.net.under_asyncio.connections import AsyncioConnections
 
-P = ParamSpec("P")
 
-
-def derive_asyncio_variant(trio_function: Callable[P, Store]) -> Callable[P, Store]:
+def derive_asyncio_variant[**P](trio_function: Callable[P, Store]) -> Callable[P, Store]:
     """Derive the asyncio variant of `open` or `connect`, with the same signature."""
 
     def to_store(*args: P.args, **kwargs: P.kwargs) -> Store:

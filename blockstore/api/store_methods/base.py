@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from blockstore.client.cluster import ClusterSession
 from blockstore.client.session import VolumeSession
@@ -25,8 +25,6 @@ if TYPE_CHECKING:
     from blockstore.volume.serving.hosting_driver import VolumeHost
 
 KIND = "bucket"
-
-M = TypeVar("M")
 
 
 @dataclass(frozen=True)
@@ -71,7 +69,7 @@ class StoreBase:
         """Return the shared session for a volume. Without an ID, use the volume last seen under this name."""
         return self._ready.volumes.of(name, kind, volume)
 
-    async def _control(self, message: Request[M], timeout: TimeLimit, wait: float = 0.0) -> M:
+    async def _control[M](self, message: Request[M], timeout: TimeLimit, wait: float = 0.0) -> M:
         """Send a request to the control plane and return the response."""
         cluster = self._cluster
         return await cluster.control(message, deadline_after(cluster.caller.now(), timeout), wait)

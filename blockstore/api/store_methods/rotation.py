@@ -70,7 +70,7 @@ class RotationMethods(CredentialMethods):
         try:
             message = RotateCredential(name, current.fingerprint, fingerprint, overlap, request)
             return (await self._control(message, timeout)).credential
-        except (AlreadyExists, InvalidRequest, NotFound, PreconditionFailed):
+        except AlreadyExists, InvalidRequest, NotFound, PreconditionFailed:
             os.unlink(file_path)  # Only these errors prove that the certificate is not registered.
             raise
         except BlockStoreError as error:

@@ -6,26 +6,18 @@ import re
 import sys
 from collections.abc import Callable, Coroutine
 from functools import update_wrapper
-from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar
+from typing import Any, Concatenate, Protocol
 
 from blockstore.api.volumes import volume as async_volume
-from blockstore.api.volumes.volume import SnapshotT
-
-T = TypeVar("T")
-Async = TypeVar("Async")
-Async_co = TypeVar("Async_co", covariant=True)
-P = ParamSpec("P")
-R = TypeVar("R")
-Documented = TypeVar("Documented")
 
 
-class BlockingWrapper(Protocol[Async_co]):
+class BlockingWrapper[Async_co](Protocol):
     """A blocking object that can run operations on its async variant."""
 
-    def _run(self, work: Callable[[Async_co], Coroutine[Any, Any, T]], /) -> T: ...
+    def _run[T](self, work: Callable[[Async_co], Coroutine[Any, Any, T]], /) -> T: ...
 
 
-def blocking_method(
+def blocking_method[Async, **P, T](
     method: Callable[Concatenate[Async, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[BlockingWrapper[Async], P], T]:
     """Derive a blocking method with the same signature, docstring and result as an async method."""
@@ -36,7 +28,7 @@ def blocking_method(
     return _copy_metadata(blocking, method)
 
 
-def blocking_method_as(
+def blocking_method_as[Async, **P, T, R](
     method: Callable[Concatenate[Async, P], Coroutine[Any, Any, T]], convert: Callable[[Any, T], R]
 ) -> Callable[Concatenate[BlockingWrapper[Async], P], R]:
     """Derive a blocking method whose result is passed through `convert(self, result)`."""
@@ -47,7 +39,7 @@ def blocking_method_as(
     return _copy_metadata(blocking, method)
 
 
-def blocking_snapshot_method(
+def blocking_snapshot_method[SnapshotT, **P](
     method: Callable[Concatenate[async_volume.VolumeBase[Any], P], Coroutine[Any, Any, Any]],
 ) -> Callable[Concatenate[BlockingVolumeBase[SnapshotT], P], SnapshotT]:
     """Derive a blocking method that returns the snapshot class of the volume's kind."""
@@ -58,7 +50,7 @@ def blocking_snapshot_method(
     return _copy_metadata(blocking, method)
 
 
-def blocking_snapshots_method(
+def blocking_snapshots_method[SnapshotT, **P](
     method: Callable[Concatenate[async_volume.VolumeBase[Any], P], Coroutine[Any, Any, list[Any]]],
 ) -> Callable[Concatenate[BlockingVolumeBase[SnapshotT], P], list[SnapshotT]]:
     """Derive a blocking method that returns a list of snapshots."""
@@ -71,7 +63,7 @@ def blocking_snapshots_method(
     return _copy_metadata(blocking, method)
 
 
-def blocking_method_using(
+def blocking_method_using[Async, **P, T](
     method: Callable[Concatenate[Async, P], Coroutine[Any, Any, T]], run: Callable[[Any, Any], Any]
 ) -> Callable[Concatenate[Any, P], T]:
     """Derive a blocking method that reaches its async object through `run` instead of `_run`."""
@@ -83,7 +75,7 @@ def blocking_method_using(
     return _copy_metadata(blocking, method)
 
 
-def documented_by(source: object) -> Callable[[Documented], Documented]:
+def documented_by[Documented](source: object) -> Callable[[Documented], Documented]:
     """Give a blocking method or class the docstring of its async variant, without wrapping it.
 
     This is for methods that `blocking_method` cannot derive, because their signature or implementation
@@ -103,7 +95,7 @@ def documented_by(source: object) -> Callable[[Documented], Documented]:
     return decorate
 
 
-def _bind(
+def _bind[Async, **P, T](
     method: Callable[Concatenate[Async, P], Coroutine[Any, Any, T]],
     *args: P.args,
     **kwargs: P.kwargs,
@@ -129,7 +121,7 @@ def _materialize(value: Any) -> Any:
     return list(value) if hasattr(value, "__next__") and not hasattr(value, "read") else value
 
 
-def _copy_metadata(blocking: Callable[P, T], method: Callable[..., Any]) -> Callable[P, T]:
+def _copy_metadata[**P, T](blocking: Callable[P, T], method: Callable[..., Any]) -> Callable[P, T]:
     """Give a derived method the metadata of `method` and the qualified name of its own class."""
     update_wrapper(blocking, method)
     owner = sys._getframe(2)  # The class body. Pickle finds the method by these names.
@@ -138,10 +130,10 @@ def _copy_metadata(blocking: Callable[P, T], method: Callable[..., Any]) -> Call
     return blocking
 
 
-class BlockingVolumeBase(Generic[SnapshotT]):
+class BlockingVolumeBase[SnapshotT]:
     """The methods that buckets, block devices and file trees share."""
 
-    def _run(self, work: Callable[[async_volume.VolumeBase[Any]], Coroutine[Any, Any, T]]) -> T:
+    def _run[T](self, work: Callable[[async_volume.VolumeBase[Any]], Coroutine[Any, Any, T]]) -> T:
         """Run `work` with the async volume and block until it returns; subclasses implement this."""
         raise NotImplementedError
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from blockstore.api.volumes.volume import SnapshotT, VolumeBase
+from blockstore.api.volumes.volume import VolumeBase
 from blockstore.arguments.boundary import check_methods
 from blockstore.arguments.sizes import Size, to_size_bytes
 from blockstore.client.session import VolumeSession
@@ -37,7 +37,7 @@ class VolumeUsage:
 
 
 @check_methods
-class QuotaVolume(VolumeBase[SnapshotT]):
+class QuotaVolume[SnapshotT](VolumeBase[SnapshotT]):
     """A volume that can have a quota."""
 
     async def set_quota(

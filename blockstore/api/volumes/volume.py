@@ -5,8 +5,6 @@
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
-
 from blockstore.arguments.boundary import check_methods
 from blockstore.client.cloning import Sharing, fetch_sharing, flatten
 from blockstore.client.history import SnapshotSelector, choose_snapshot, fetch_snapshots, take_snapshot
@@ -18,16 +16,13 @@ from blockstore.errors import NotFound, SnapshotHeld, kind_words
 from blockstore.models.bucket import check_snapshot_name
 from blockstore.runtime.loop.await_hints import explain_missing_await
 
-SnapshotT = TypeVar("SnapshotT")
-"""The snapshot class of a kind of volume."""
-
 
 def ignore_progress(n_done: int) -> None:
     """Ignore a progress report. This is the default progress callback."""
 
 
 @check_methods
-class VolumeBase(Generic[SnapshotT]):
+class VolumeBase[SnapshotT]:
     """The methods that buckets, block devices and file trees share."""
 
     _session: VolumeSession

@@ -232,7 +232,7 @@ def _read_back(
             raise Corrupt(f"The repository's file {path}", "it is missing")
         try:
             verify_version(volume, repository, versions[path], verified, on_progress)
-        except (Corrupt, UnknownFormat):
+        except Corrupt, UnknownFormat:
             record_damage_in(repository, versions[path])  # so that the next attempt stores the data again
             raise
         except NotFound as error:

@@ -236,7 +236,7 @@ def _skip_archived(plan: RebuildPlan, repository: Repository, clusters: Set[str]
         backup = plan.volumes[name][0].version
         try:
             archive = repository.read_version(manifest.version)
-        except (Corrupt, NotFound, UnknownFormat):
+        except Corrupt, NotFound, UnknownFormat:
             if backup.taken < manifest.created <= until:
                 plan.outdated[name] = manifest.version
             continue

@@ -30,7 +30,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import accumulate
 from pathlib import Path
-from typing import Any, BinaryIO, Self, TypeVar
+from typing import Any, BinaryIO, Self
 
 from blockstore.codec.files.run_file import RunEntry, RunInfo, StoredVersion, decode_entries, encode_version
 from blockstore.codec.files.run_positions import (
@@ -79,8 +79,6 @@ SUFFIX = ".map"
 PART_PREFIX = "blockstore-index-"
 PART_SUFFIX = ".part"
 ABANDONED_SECONDS = 3_600.0
-
-T = TypeVar("T")
 
 
 class IndexPositions:
@@ -314,7 +312,7 @@ class SnapshotIndex:
             raise Corrupt("The cached snapshot index", "the file has changed")
         return memoryview(data)
 
-    def _with_blocks(self, work: Callable[[], T]) -> T:
+    def _with_blocks[T](self, work: Callable[[], T]) -> T:
         """Run `work`, loading the blocks that it needs from the image until it succeeds."""
         held: HeldBlocks = {}
         while True:
@@ -476,7 +474,7 @@ def load_cached_index(
         if not end:
             index.check()
         os.utime(path)  # Mark the file as recently used.
-    except (OSError, BlockStoreError):
+    except OSError, BlockStoreError:
         return None
     tail = index.tail
     if (tail.cluster, tail.volume, tail.sequence, tail.prefix) != (cluster, volume, sequence, prefix):

@@ -106,7 +106,7 @@ class CachedSnapshotReader:
         if self._index.covers(op.prefix):
             try:
                 return self._index.current.page(op)
-            except (Corrupt, UnknownFormat):
+            except Corrupt, UnknownFormat:
                 self._count(0, op.limit)
         return await self._session.fetch_page(op, timeout)
 
@@ -197,7 +197,7 @@ class CachedSnapshotReader:
         """Return the versions of covered keys, or None if the index is damaged."""
         try:
             return index.find_many(keys)
-        except (Corrupt, UnknownFormat):
+        except Corrupt, UnknownFormat:
             self._count(0, len(keys))
             return None
 

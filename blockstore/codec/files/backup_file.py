@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import hmac
 import struct
-import sys
-from typing import Final, Literal, TypeVar
+from compression import zstd
+from typing import Final, Literal
 
 import msgspec
 
@@ -23,11 +23,6 @@ from blockstore.errors import Corrupt, UnknownFormat
 from blockstore.formatting import format_time_of_day
 from blockstore.ids import KiB, MiB
 from blockstore.runtime.interfaces import Buffer
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 FORMAT_VERSION: Final = 1
 MAGIC: Final = b"BSBACKUP"
@@ -420,7 +415,6 @@ _companion_meta = msgspec.msgpack.Decoder(CompanionMeta).decode
 _lock_record = msgspec.msgpack.Decoder(LockRecord).decode
 _digests = msgspec.msgpack.Decoder(list[bytes]).decode
 _encode = msgspec.msgpack.Encoder().encode
-_WithSettings = TypeVar("_WithSettings", VersionRecord, ArchiveManifest)
 
 
 def encode(body: object) -> bytes:
@@ -435,7 +429,9 @@ def encode(body: object) -> bytes:
     return _encode(body)
 
 
-def _merge_restrictions(record: _WithSettings) -> _WithSettings:
+def _merge_restrictions[WithSettings: (VersionRecord, ArchiveManifest)](
+    record: WithSettings,
+) -> WithSettings:
     if not record.restrictions:
         return record
     settings = sorted((*record.settings, *record.restrictions), key=lambda setting: setting.name)

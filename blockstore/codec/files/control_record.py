@@ -17,7 +17,7 @@ checksum additionally detects corruption that happened before the file was writt
 from __future__ import annotations
 
 import struct
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -528,7 +528,6 @@ ControlRecord = (
     | PairingRecord
     | SettingsBaseRecord
 )
-R = TypeVar("R", bound=ControlRecord)
 
 
 class Transaction(_Record, frozen=True, tag=50):
@@ -564,7 +563,7 @@ def encode_record(record: ControlRecord) -> bytes:
     return bytes((RECORD_VERSION,)) + _encoder.encode(record)
 
 
-def decode_record(value: bytes, kind: type[R], key: str) -> R:
+def decode_record[R: ControlRecord](value: bytes, kind: type[R], key: str) -> R:
     """Decode the record stored under `key`.
 
     Raises Corrupt if it is malformed or not of type `kind`, and UnknownFormat for another version.

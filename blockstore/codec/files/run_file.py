@@ -509,12 +509,12 @@ class IndexReader:
             or len(index.with_history) != n_blocks
             or not len(index.ends) == len(index.newest) == 8 * n_blocks
             or len(index.filter) % 8
-            or not all(map(lt, keys, keys[1:]))
+            or not all(map(lt, keys, keys[1:], strict=False))
             or (self._parts and not (keys and self._parts[-1].first_keys[-1] < keys[0]))
         ):
             raise self._corrupt("it is inconsistent")
         ends = unpack_u64(index.ends)
-        if not all(map(lt, (self._end, *ends), ends)):
+        if not all(map(lt, (self._end, *ends), ends, strict=False)):
             raise self._corrupt("its blocks are out of order")
         self._end = ends[-1] if ends else self._end
         self._n_blocks += n_blocks

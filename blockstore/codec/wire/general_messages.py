@@ -7,15 +7,13 @@ from __future__ import annotations
 
 import re
 from functools import cache
-from typing import Generic, TypeVar, cast, get_args
+from typing import cast, get_args
 
 import msgspec
 
 from blockstore.errors import BlockStoreError, InvalidRequest, ProtocolViolation, from_wire, to_wire
 from blockstore.ids import DiskId, NodeId
 from blockstore.public import public
-
-A_co = TypeVar("A_co", covariant=True)
 
 
 class WireStruct(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=False, gc=False):
@@ -37,11 +35,11 @@ def check_fields(message: WireStruct) -> None:
         raise InvalidRequest(f"Invalid value{field}: {reason}.") from error
 
 
-class Request(WireStruct, Generic[A_co], frozen=True):
+class Request[A_co](WireStruct, frozen=True):
     """A request whose response is an `A_co` or `Failed`."""
 
 
-def check_response(request: Request[A_co], message: object) -> A_co:
+def check_response[A_co](request: Request[A_co], message: object) -> A_co:
     """Return `message` as the response to `request`. Raises ProtocolViolation if it has the wrong type."""
     if not isinstance(message, _response_type(type(request))):
         raise ProtocolViolation(

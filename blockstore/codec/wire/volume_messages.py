@@ -6,11 +6,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Generic
 
 import msgspec
 
-from blockstore.codec.wire.general_messages import A_co, Ok, Request, WireStruct
+from blockstore.codec.wire.general_messages import Ok, Request, WireStruct
 from blockstore.codec.wire.role_messages import RoleState
 from blockstore.errors import InvalidRequest
 from blockstore.ids import ChunkId, DiskId, RequestId, VolumeId
@@ -50,7 +49,7 @@ class Extent(WireStruct, frozen=True):
 # --- requests and responses
 
 
-class VolumeRequest(Request[A_co], Generic[A_co], frozen=True):
+class VolumeRequest[A_co](Request[A_co], frozen=True):
     """A request to a volume's owner, sent inside a `VolumeCall`."""
 
 

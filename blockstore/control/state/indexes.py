@@ -8,15 +8,12 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
-from typing import Generic, TypeVar
 
 from blockstore.codec.files.control_record import CloneRecord, VolumeRecord
 from blockstore.ids import NodeId, VolumeId
 
-R = TypeVar("R")
 
-
-class RecordIndex(Generic[R]):
+class RecordIndex[R]:
     """The records of one folder, in key order."""
 
     def __init__(self) -> None:

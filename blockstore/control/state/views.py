@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from msgspec.structs import replace
 
@@ -61,9 +61,6 @@ from blockstore.control.state.indexes import CloneIndex, RecordIndex, VolumeInde
 from blockstore.control.state.machine import ControlState, VersionedValue
 from blockstore.errors import NotFound
 from blockstore.ids import DiskId, NodeId, VolumeId
-
-R = TypeVar("R", bound=ControlRecord)
-T = TypeVar("T")
 
 CLUSTER = "cluster"
 
@@ -621,7 +618,7 @@ class Views:
 
     # --- decoding
 
-    def _find(self, key: str, kind: type[R]) -> R | None:
+    def _find[R: ControlRecord](self, key: str, kind: type[R]) -> R | None:
         """Return the decoded record at a key, or None if the key is absent."""
         item = self.state.find(key)
         if item is None:
@@ -629,7 +626,7 @@ class Views:
             return None
         return self._decode(key, item, kind)
 
-    def _decode(self, key: str, item: VersionedValue, kind: type[R]) -> R:
+    def _decode[R: ControlRecord](self, key: str, item: VersionedValue, kind: type[R]) -> R:
         """Decode a stored value, reusing the cached record if the value is unchanged."""
         cached = self._decoded.get(key)
         if cached is not None and cached[0] == item and isinstance(cached[1], kind):
@@ -638,7 +635,7 @@ class Views:
         self._decoded[key] = (item, record)
         return record
 
-    def cached(self, make: Callable[[Views], T], folders: Sequence[str]) -> T:
+    def cached[T](self, make: Callable[[Views], T], folders: Sequence[str]) -> T:
         """Return `make(self)`, cached until a key under one of `folders` changes.
 
         `make` is the cache key, so it must be a module-level function. It may read only those folders.
@@ -649,7 +646,7 @@ class Views:
             cached = self._derived[make] = (modified, make(self))
         return cast("T", cached[1])
 
-    def _all(self, prefix: str, kind: type[R]) -> tuple[R, ...]:
+    def _all[R: ControlRecord](self, prefix: str, kind: type[R]) -> tuple[R, ...]:
         """Return all decoded records under a prefix, cached until one of them changes."""
         index = self._indexes.get(prefix)
         if index is None:
@@ -665,7 +662,7 @@ class Views:
         self._refresh(self._clones, "clone/", CloneRecord)
         return self._clones
 
-    def _refresh(self, index: RecordIndex[R], folder: str, kind: type[R]) -> None:
+    def _refresh[R: ControlRecord](self, index: RecordIndex[R], folder: str, kind: type[R]) -> None:
         """Apply the folder's changes to its index. After a decoding error, the next call repeats them."""
         modified = self.state.folder_modified(folder)
         if index.revision == modified:

@@ -31,7 +31,7 @@ def read_valid_superblock(disk: Path) -> Superblock | None:
         return decode_superblock((disk / SUPERBLOCK_NAME).read_bytes(), str(disk))
     except PermissionError as error:
         raise of_store_file(error, str(disk)) from error
-    except (OSError, BlockStoreError):
+    except OSError, BlockStoreError:
         return None
 
 

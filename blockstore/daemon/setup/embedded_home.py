@@ -68,7 +68,7 @@ def _read_home(first: NodeDirectory) -> Path | None:
         if fields["version"] != VERSION:
             raise UnknownFormat(str(first.path / NAME), fields["version"], VERSION)
         return Path(fields["path"])
-    except (FileNotFoundError, ValueError, KeyError, TypeError):
+    except FileNotFoundError, ValueError, KeyError, TypeError:
         return None
     except OSError as error:
         raise of_store_file(error, str(first.path / NAME)) from error

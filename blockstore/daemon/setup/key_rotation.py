@@ -101,7 +101,7 @@ async def settle_keys(directory: NodeDirectory, node: NodeId) -> None:
         return
     try:
         saved = await read_saved_views(directory)
-    except (Corrupt, NotFound):
+    except Corrupt, NotFound:
         saved = Views(ControlState())
     install_ready_keys(directory, node, saved)
 

@@ -227,7 +227,7 @@ def path_exists(path: Path) -> bool:
     """
     try:
         os.stat(path)
-    except (FileNotFoundError, NotADirectoryError, ValueError):
+    except FileNotFoundError, NotADirectoryError, ValueError:
         return False
     except OSError as error:
         raise of_store_file(error, str(path)) from error

@@ -19,7 +19,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from blockstore.codec.csi_record import CsiSnapshotRecord, CsiVolumeRecord, RecordT
+from blockstore.codec.csi_record import CsiRecord, CsiSnapshotRecord, CsiVolumeRecord
 from blockstore.codec.messages import SnapshotRecord, VolumeView
 from blockstore.control.transactions.commands import BASES_MAX
 from blockstore.errors import BlockStoreError
@@ -283,11 +283,13 @@ class CsiLifecycle:
 
     # --- Changes of state
 
-    def _update(self, stored: StoredRecord[RecordT], record: RecordT) -> StoredRecord[RecordT]:
+    def _update[RecordT: CsiRecord](
+        self, stored: StoredRecord[RecordT], record: RecordT
+    ) -> StoredRecord[RecordT]:
         return self._store.put_record(stored.stem, record, stored.etag)
 
     @contextmanager
-    def _undone_on_failure(
+    def _undone_on_failure[RecordT: CsiRecord](
         self, stored: StoredRecord[RecordT], purge: Callable[[StoredRecord[RecordT]], object]
     ) -> Generator[None]:
         """Delete what a creation has left if it fails for good, because no caller knows its ID.

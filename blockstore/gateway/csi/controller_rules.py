@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from blockstore.codec.csi_record import CsiSnapshotRecord, CsiVolumeRecord
 from blockstore.codec.messages import SnapshotRecord, VolumeView
@@ -17,8 +17,6 @@ from blockstore.placement.policy import Policy
 from blockstore.placement.target import parse_target
 from blockstore.volume.serving.audit import is_backup_snapshot
 from blockstore.volume.serving.authorization import is_temporary_snapshot
-
-EntryT = TypeVar("EntryT")
 
 NAME_BYTES_MAX: Final = 128
 TOKEN_BYTES: Final = 8
@@ -123,7 +121,7 @@ def is_same_request(existing: CsiVolumeRecord, requested: CsiVolumeRecord) -> bo
     return request_of(existing) == request_of(requested)
 
 
-def select_page(
+def select_page[EntryT](
     stems: Iterable[str], max_entries: int, token: str, describe: Callable[[str], EntryT | None]
 ) -> tuple[tuple[EntryT, ...], str]:
     """Return the entries of a page and the token of the next one. `describe` returns None to skip a stem.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from blockstore.api.blocking import Store
 from blockstore.api.blocking_bucket import Bucket
@@ -22,7 +22,6 @@ from blockstore.codec.csi_record import (
     CsiRecord,
     CsiSnapshotRecord,
     CsiVolumeRecord,
-    RecordT,
     decode_csi_record,
     encode_csi_record,
 )
@@ -34,14 +33,12 @@ from blockstore.gateway.csi.errors import CsiError, StatusCode
 from blockstore.gateway.csi.names import DRIVER_NAME
 from blockstore.models.tree import KIND
 
-T = TypeVar("T")
-
 RECORDS_BUCKET: Final = DRIVER_NAME
 _PREFIXES: Final[dict[type[CsiRecord], str]] = {CsiVolumeRecord: "volumes/", CsiSnapshotRecord: "snapshots/"}
 
 
 @dataclass(frozen=True, slots=True)
-class StoredRecord(Generic[RecordT]):
+class StoredRecord[RecordT: CsiRecord]:
     """A version of a record. Changes are conditional on its etag."""
 
     stem: str
@@ -57,7 +54,9 @@ class ControllerStore:
 
     # --- Records
 
-    def fetch_record(self, record_type: type[RecordT], stem: str) -> StoredRecord[RecordT] | None:
+    def fetch_record[RecordT: CsiRecord](
+        self, record_type: type[RecordT], stem: str
+    ) -> StoredRecord[RecordT] | None:
         """Fetch a record, or return None if the store confirms that there is none."""
         if (bucket := self._open_records()) is None:
             return None
@@ -76,7 +75,9 @@ class ControllerStore:
         bucket, prefix = self._open_records(), _PREFIXES[record_type]
         return [] if bucket is None else [entry.name.removeprefix(prefix) for entry in bucket.list(prefix)]
 
-    def put_record(self, stem: str, record: RecordT, etag: str | None) -> StoredRecord[RecordT]:
+    def put_record[RecordT: CsiRecord](
+        self, stem: str, record: RecordT, etag: str | None
+    ) -> StoredRecord[RecordT]:
         """Replace the version `etag` of a record, or create the record. Raise ABORTED on a conflict."""
         bucket = self._open_records() or self._store.create_bucket(RECORDS_BUCKET, exist_ok=True)
         key, data = _PREFIXES[type(record)] + stem, encode_csi_record(record)
@@ -86,7 +87,7 @@ class ControllerStore:
             raise concurrent_change(record.name) from None
         return StoredRecord(stem, record, info.etag)
 
-    def delete_record(self, stored: StoredRecord[RecordT]) -> None:
+    def delete_record[RecordT: CsiRecord](self, stored: StoredRecord[RecordT]) -> None:
         """Delete a record, unless another controller has deleted or replaced it."""
         if (bucket := self._open_records()) is not None:
             with suppress(NotFound, PreconditionFailed):
@@ -206,7 +207,7 @@ class ControllerStore:
             if error.kind != "snapshot":
                 raise
 
-    def _run(self, view: VolumeView, work: Callable[[FileTree], Coroutine[Any, Any, T]]) -> T:
+    def _run[T](self, view: VolumeView, work: Callable[[FileTree], Coroutine[Any, Any, T]]) -> T:
         return run_on_store(self._store, lambda resources: work(FileTree(resources.find_session(view), view)))
 
 

@@ -102,7 +102,7 @@ def decode_exchange_message(packet: bytes) -> ExchangeMessage:
     """Decode a packet. Raise ProtocolViolation unless it is exactly a message of this version."""
     try:
         values = json.loads(packet)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         values = None
     if not isinstance(values, dict):
         raise ProtocolViolation("The message is not a JSON object.")

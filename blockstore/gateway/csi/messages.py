@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Annotated, Any, Final, Generic, TypeVar
+from typing import Annotated, Any, Final
 
 from msgspec import field
 
@@ -329,12 +329,9 @@ class RegistrationStatus(Message, frozen=True):
 
 # --- Calls
 
-RequestT = TypeVar("RequestT", bound=Message)
-ResponseT = TypeVar("ResponseT", bound=Message)
-
 
 @dataclass(frozen=True, slots=True)
-class CsiCall(Generic[RequestT, ResponseT]):
+class CsiCall[RequestT: Message, ResponseT: Message]:
     """A unary gRPC method with its message types."""
 
     service: str

@@ -168,7 +168,7 @@ def _find_error(line: str) -> CsiError | None:
     try:
         report = json.loads(line)
         error, message = getattr(errors, report["error"])(), report["message"]
-    except (ValueError, TypeError, KeyError, AttributeError):
+    except ValueError, TypeError, KeyError, AttributeError:
         return None
     return CsiError(status_of(error), message)
 

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
 from types import UnionType
-from typing import Annotated, Any, Final, Literal, TypeVar, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Final, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -30,9 +30,6 @@ _UINT64_MASK: Final = (1 << 64) - 1
 
 class Message(msgspec.Struct, frozen=True):
     """Base class of all messages. An instance of the class itself is a message without fields."""
-
-
-MessageT = TypeVar("MessageT", bound=Message)
 
 
 class _MapEntry(Message, frozen=True):
@@ -63,7 +60,7 @@ def encode_message(message: Message) -> bytes:
     return bytes(encoded)
 
 
-def decode_message(message_type: type[MessageT], data: bytes) -> MessageT:
+def decode_message[MessageT: Message](message_type: type[MessageT], data: bytes) -> MessageT:
     """Decode a message of the given type.
 
     Raises:

@@ -6,7 +6,7 @@ import errno
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import islice
-from typing import Any, BinaryIO, TypeVar, cast
+from typing import Any, BinaryIO, cast
 
 from blockstore.api.blocking_bucket import Bucket, Snapshot
 from blockstore.api.internal import run_on_store, view_of
@@ -26,8 +26,6 @@ from blockstore.models.object_history import VersionId
 from blockstore.objects.file_uploads import FileUploads
 from blockstore.objects.object_file import FILE_BUFFER_BYTES
 from blockstore.trees.atomic_write import NewTreeEntry
-
-T = TypeVar("T")
 
 
 class BucketFiles:
@@ -183,7 +181,7 @@ class BucketFiles:
                 ]
                 raise self._exists_error(existing[0] if existing else group[0][0].name) from None
 
-    def run_upload(self, work: Callable[[FileUploads], Coroutine[Any, Any, T]]) -> T:
+    def run_upload[T](self, work: Callable[[FileUploads], Coroutine[Any, Any, T]]) -> T:
         """Run one step of an open file's upload."""
         view = view_of(self._bucket)
         return run_on_store(

@@ -138,5 +138,5 @@ def _is_file(location: _Location) -> bool:
     """Return True if the location is a file or a symbolic link to one."""
     try:
         return bool(location.files.info(location.name)["type"] == "file")
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False

@@ -14,15 +14,12 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterable, Mapping
 from itertools import count
-from typing import TypeVar
 
 START = 0
 """The cookie with which every listing begins."""
 AFTER_DOT, AFTER_DOT_DOT, AFTER_HIDDEN = 3, 4, 5
 """The cookies of the entries that precede the names. NFS version 4 reserves 1 and 2."""
 FIRST_NAME_COOKIE = 16
-
-T = TypeVar("T")
 
 
 def hash_name(name: bytes, attempt: int = 0) -> int:
@@ -49,7 +46,7 @@ def assign_cookies(
     return list(assigned.values())
 
 
-def merge_page(
+def merge_page[T](
     stored: Mapping[bytes, T], deferred: Mapping[bytes, T], start: bytes, end: bytes | None
 ) -> list[T]:
     """Return a page of stored entries and the deferred entries that belong on it, in the order of names.

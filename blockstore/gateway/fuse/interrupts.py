@@ -58,7 +58,7 @@ def _has_been_killed(thread: int) -> bool:
     proc_dir = Path(f"/proc/{thread}")
     try:
         return bool(thread) and is_dying((proc_dir / "stat").read_bytes(), (proc_dir / "status").read_bytes())
-    except (OSError, LookupError):
+    except OSError, LookupError:
         return False
 
 

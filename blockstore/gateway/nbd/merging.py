@@ -82,7 +82,7 @@ class BackgroundMerger:
         merger = SpanMerger(self._session, writer, REQUEST_SECONDS)
         try:
             outcome = await merger.merge(span, is_grace_over=is_grace_over)
-        except (TakenOver, NotFound, PermissionDenied):
+        except TakenOver, NotFound, PermissionDenied:
             self._queue.put_back(span, trio.current_time())
             if writer is self._writer:
                 self._writer = None

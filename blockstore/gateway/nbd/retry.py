@@ -7,14 +7,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
 from blockstore.backoff import Backoff
 from blockstore.errors import BlockStoreError
-
-T = TypeVar("T")
 
 PAUSE_SECONDS_MIN: Final = 0.05
 PAUSE_SECONDS_MAX: Final = 1.0
@@ -29,7 +27,7 @@ class NbdRetry:
         self._name = name
         self._quiet_until = float("-inf")
 
-    async def __call__(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def __call__[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Call `attempt` until it succeeds or raises an error that is not retryable.
 
         Retrying a write is safe: the client has no reply yet, and the engine resolves a write with an unknown

@@ -127,7 +127,7 @@ class WriterTokenStore:
         try:
             self._read(name, "writer")
             self.path(name, "writer").replace(self.path(name, "unwatched"))
-        except (Corrupt, UnknownFormat):
+        except Corrupt, UnknownFormat:
             self._remove(name, "writer")
         except FileNotFoundError:
             pass

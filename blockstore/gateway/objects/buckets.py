@@ -10,7 +10,7 @@ import math
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -40,8 +40,6 @@ from blockstore.gateway.objects.access_keys import FETCH_SECONDS
 from blockstore.gateway.objects.snapshot_indexes import SnapshotIndexes
 from blockstore.gateway.objects.upload_buffer import WriteWindow
 from blockstore.objects.versions.locks import delete_bucket
-
-T = TypeVar("T")
 
 BUCKETS_MAX: Final = 10_000
 HOLD_SECONDS: Final = 5.0
@@ -127,7 +125,7 @@ class BucketCache:
         self._cache = BoundedDict[str, OpenBucket](BUCKETS_MAX)
         self._names = BucketNames(store)
 
-    async def use(
+    async def use[T](
         self,
         name: str,
         work: Callable[[OpenBucket], Awaitable[T]],

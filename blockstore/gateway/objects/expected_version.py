@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from blockstore.codec.messages import ABSENT, ANY
 from blockstore.errors import NotFound, PreconditionFailed, Unavailable
@@ -12,8 +12,6 @@ from blockstore.gateway.objects.reading import ObjectDownload, stat_object
 from blockstore.models.bucket import is_missing_object
 
 COMMIT_ATTEMPTS_MAX: Final = 8
-
-_T = TypeVar("_T")
 
 
 class ExpectedVersion:
@@ -29,7 +27,7 @@ class ExpectedVersion:
         self.sequence = version if isinstance(version, int) else version.entry.sequence
         self._validators = None if isinstance(version, int) else _validators_of(version)
 
-    async def commit(self, change: Callable[[int], Awaitable[_T]], *, is_repeatable: bool = True) -> _T:
+    async def commit[T](self, change: Callable[[int], Awaitable[T]], *, is_repeatable: bool = True) -> T:
         """Run `change(sequence)`, and repeat it if it failed only because the object's tags changed.
 
         Raises:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import trio
 
@@ -28,8 +28,6 @@ THREAD_BYTES_MIN: Final = 256 * KiB
 """Larger pieces are hashed in a thread. MD5 of this size blocks the event loop for 0.4 ms."""
 THREADS_MAX: Final = 4
 """The number of hashing threads. With trio's default of 40, the event loop gets a twentieth of two cores."""
-
-_T = TypeVar("_T")
 
 
 class BodyChecksums(Protocol):
@@ -76,7 +74,7 @@ class UploadBudget:
         self.slots = trio.Semaphore(UPLOADS_MAX)
         self.threads = trio.CapacityLimiter(THREADS_MAX)
 
-    async def run_hashing(self, work: Callable[[], _T]) -> _T:
+    async def run_hashing[T](self, work: Callable[[], T]) -> T:
         """Run a checksum computation in one of the hashing threads."""
         return await trio.to_thread.run_sync(work, limiter=self.threads)
 

@@ -71,7 +71,7 @@ def _time(seconds: float, text: str) -> DisplayTime | None:
     """Return None if the time is out of range, which is possible because clients set an object's time."""
     try:
         local = datetime.fromtimestamp(seconds, UTC).astimezone()
-    except (OverflowError, OSError, ValueError):
+    except OverflowError, OSError, ValueError:
         return None
     return DisplayTime(
         iso=local.isoformat(timespec="seconds"),

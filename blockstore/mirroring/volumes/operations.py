@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TypeVar
 
 import trio
 from msgspec.structs import replace
@@ -49,8 +48,6 @@ from blockstore.mirroring.peers import connect_peer, run_inside, run_under_trio
 from blockstore.mirroring.volumes import pair, pair_driver, partner_driver
 from blockstore.mirroring.volumes.pair_driver import PairResult
 from blockstore.mirroring.volumes.settings_driver import sync_settings
-
-T = TypeVar("T")
 
 PROBE_SECONDS = 3.0
 """How long `find_live_sources` waits for each peer."""
@@ -351,7 +348,7 @@ async def _open_remote(
     return VolumeSession(peer, name, view.kind, view.volume)
 
 
-async def _run_with_peer(
+async def _run_with_peer[T](
     cluster: ClusterSession,
     access: PeerAccess,
     work: Callable[[ClusterSession, ClusterSession], Awaitable[T]],
@@ -366,7 +363,7 @@ async def _run_with_peer(
     return await run_under_trio(cluster, run)
 
 
-async def _run_with_pair(
+async def _run_with_pair[T](
     session: VolumeSession,
     record: MirrorView,
     work: Callable[[VolumeSession, VolumeSession, Window], Awaitable[T]],

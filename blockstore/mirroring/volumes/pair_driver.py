@@ -134,7 +134,7 @@ async def sync_pair(
                         delete_snapshots_after=record.delete_snapshots_after if record else None,
                     )
                     return PairResult(local, peer, cycle, cycle.kept or diverged)
-        except (PreconditionFailed, NotFound):
+        except PreconditionFailed, NotFound:
             n_attempts += 1
             if n_attempts == ATTEMPTS_MAX or await fetch_role(local_session, timeout) == local:
                 raise

@@ -139,7 +139,7 @@ def _is_equivalent(ours: MirroredSetting, theirs: MirroredSetting) -> bool:
             left, right = _list_rules(ours), _list_rules(theirs)
             return all(rule in left and rule in right for rule in (*left, *right))
         return ours.name in SETTING_NAMES and bool(json.loads(ours.value) == json.loads(theirs.value))
-    except (BlockStoreError, ValueError):
+    except BlockStoreError, ValueError:
         return False
 
 

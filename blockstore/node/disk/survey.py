@@ -141,7 +141,7 @@ def _read_notes(file: DiskFile, chunk: ChunkId, position: int, batch: BatchHeade
     try:
         file.read(DATA_START + position + BATCH_HEADER_BYTES, block)
         records = decode_records(batch, block, f"journal chunk {chunk} at {position}")
-    except (Corrupt, DiskFailed):
+    except Corrupt, DiskFailed:
         return []
     return [
         RecoveredNote(_last_named(record), position + index, record.volume, record.clone, record.guard)

@@ -82,7 +82,7 @@ async def _try_delete_empty(volumes: VolumeSessions, session: VolumeSession, tim
     try:
         await change_versioning(session, lambda setting: replace(setting, is_deleting=True), timeout)
         await volumes.delete(session, timeout, GUARD_VERSIONED)
-    except (ObjectLocked, ReadOnlyVolume):
+    except ObjectLocked, ReadOnlyVolume:
         return False
     except BaseException:
         # If this fails too, the error of the next write says how to reopen the bucket.

@@ -8,7 +8,7 @@ from blockstore.runtime.interfaces import Buffer
 
 
 class PyBuffer(ctypes.Structure):
-    """`Py_buffer` (stable ABI since Python 3.11), the only way to get the address of a read-only buffer."""
+    """`Py_buffer` (stable ABI), the only way to get the address of a read-only buffer."""
 
     _fields_ = (
         ("buf", ctypes.c_void_p),

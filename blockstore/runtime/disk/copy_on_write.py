@@ -16,7 +16,6 @@ from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
 from itertools import groupby
 from pathlib import Path
-from typing import TypeVar
 
 import trio
 
@@ -28,7 +27,6 @@ from blockstore.runtime.disk.real_disk import RealDisk, translate_os_error
 from blockstore.runtime.disk.real_file import OnDone
 from blockstore.runtime.interfaces import DiskFile, FileWrite, Range
 
-T = TypeVar("T")
 Bytes = mmap.mmap | bytearray
 
 PAGE_BYTES = 4096
@@ -103,7 +101,7 @@ class CopyOnWriteDisk:
     def submit_metadata_job(self, job: Callable[[], Callable[[], None]]) -> None:
         job()()
 
-    async def offload(self, work: Callable[[], T]) -> T:
+    async def offload[T](self, work: Callable[[], T]) -> T:
         return await self.real.offload(work)
 
     def check_present(self) -> None:
@@ -308,7 +306,7 @@ class CopyOnWriteFile:
             if self._content.changed is None:
                 return self._fd is not None and read_cached(self._fd, into, offset) == len(into)
             self.read(offset, into)
-        except (BlockStoreError, OSError):  # unreadable, not cached, or non-blocking reads are unsupported
+        except BlockStoreError, OSError:  # unreadable, not cached, or non-blocking reads are unsupported
             return False
         return True
 

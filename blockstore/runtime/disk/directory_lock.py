@@ -191,7 +191,7 @@ def _find_holder(fd: int) -> int:
                 fields = line.split()
                 if fields[1] == "FLOCK" and fields[5] == file_id and int(fields[4]) > 0:
                     return int(fields[4])
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         pass
     return _read_writer(fd)
 

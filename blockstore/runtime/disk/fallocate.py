@@ -46,7 +46,7 @@ def _sync_by_path(path: str) -> None:
     """Sync through a new descriptor, because each one reports a write error only once (invariant 6)."""
     try:
         fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return  # The next append finds that the file is gone.
     try:
         sync_data(fd)

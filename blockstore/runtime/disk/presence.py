@@ -45,7 +45,7 @@ class DirectoryPresence:
     def _has_changed(self) -> bool:
         try:
             current = os.stat(self._path)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return self._original is not None
         except OSError:
             return False  # This proves nothing, and any access through the path fails too.
@@ -74,10 +74,10 @@ class FilePresence:
             self._directory.check()
             try:
                 return identify(self._path) != self._identity
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 self._directory.check()
                 return True
-        except (DiskFailed, OSError):  # The lookup proves nothing. The whole directory may come back.
+        except DiskFailed, OSError:  # The lookup proves nothing. The whole directory may come back.
             with suppress(OSError):
                 return not os.fstat(self._fd).st_nlink
             return False

@@ -20,7 +20,6 @@ from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Seque
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TypeVar
 
 import trio
 
@@ -57,8 +56,6 @@ from blockstore.runtime.loop.thread_pool import ThreadPool
 from blockstore.runtime.machine.file_system_id import read_file_system_id
 from blockstore.runtime.machine.monotonic import monotonic
 from blockstore.runtime.machine.reentrancy import run_inside
-
-T = TypeVar("T")
 
 N_WRITERS = 4
 """The number of files synced concurrently.
@@ -152,7 +149,7 @@ class RealDisk:
     def path(self) -> str:
         return self._path
 
-    async def offload(self, work: Callable[[], T]) -> T:
+    async def offload[T](self, work: Callable[[], T]) -> T:
         """Run `work` in a worker thread and return its result."""
         self.mark_active()
         return await trio.to_thread.run_sync(run_inside, work)

@@ -162,7 +162,7 @@ class HttpConnection:
             try:
                 n_bytes = sock.recv_into(self._buffer)
                 break
-            except (BlockingIOError, ssl.SSLWantReadError):
+            except BlockingIOError, ssl.SSLWantReadError:
                 await trio.lowlevel.wait_readable(sock)
             except ssl.SSLWantWriteError:
                 await trio.lowlevel.wait_writable(sock)
@@ -236,7 +236,7 @@ class HttpConnection:
             try:
                 rest = rest[sock.send(rest) :]
                 continue
-            except (BlockingIOError, ssl.SSLWantWriteError):
+            except BlockingIOError, ssl.SSLWantWriteError:
                 wait = trio.lowlevel.wait_writable
             except ssl.SSLWantReadError:
                 wait = trio.lowlevel.wait_readable

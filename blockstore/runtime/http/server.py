@@ -133,7 +133,7 @@ class _Server:
                         sock = await tls_handshake(
                             sock, self._tls(), server_side=True, on_failure=_tls_failure_response
                         )
-                except (OSError, trio.TooSlowError):
+                except OSError, trio.TooSlowError:
                     return
             if not self._is_stopping:
                 await self._serve_requests(sock)

@@ -6,7 +6,7 @@ import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from blockstore.runtime.loop.lazy_trio import trio
 
@@ -15,8 +15,6 @@ if TYPE_CHECKING:  # avoid importing asyncio in applications that do not use it
 
     from blockstore.runtime.loop.asyncio_threads import HostTask, OwnedTasks
     from blockstore.runtime.loop.owned_nursery import OwnedNursery
-
-T = TypeVar("T")
 
 
 def is_under_asyncio() -> bool:
@@ -79,7 +77,7 @@ async def background_tasks() -> AsyncGenerator[OwnedNursery | OwnedTasks]:
         await tasks.close()
 
 
-async def run_in_thread(work: Callable[[], T], /) -> T:
+async def run_in_thread[T](work: Callable[[], T], /) -> T:
     """Run `work` in a thread and return its result. Cancellation waits for the thread to finish."""
     if is_under_asyncio():
         from blockstore.runtime.loop.asyncio_threads import HostTask
@@ -88,7 +86,7 @@ async def run_in_thread(work: Callable[[], T], /) -> T:
     return await trio.to_thread.run_sync(work)
 
 
-def run_in_loop(work: Callable[..., Awaitable[T]], *arguments: object) -> T:
+def run_in_loop[T](work: Callable[..., Awaitable[T]], *arguments: object) -> T:
     """Run async `work` in the loop from a thread started by `run_in_thread`, and return its result."""
     host = _host_task()
     return (
@@ -98,7 +96,7 @@ def run_in_loop(work: Callable[..., Awaitable[T]], *arguments: object) -> T:
     )
 
 
-def run_sync_in_loop(work: Callable[..., T], *arguments: object) -> T:
+def run_sync_in_loop[T](work: Callable[..., T], *arguments: object) -> T:
     """Run synchronous `work` in the loop from a thread started by `run_in_thread`, and return its result."""
 
     async def awaited() -> T:
@@ -128,7 +126,7 @@ class SerialExecutor:
 
             self._asyncio_lock = asyncio.Lock()
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Run `work` in a worker thread, one call at a time."""
         if self._asyncio_lock is None:
             return await trio.to_thread.run_sync(work, limiter=self._limiter)

@@ -17,14 +17,12 @@ from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import outcome
 import trio
 
 from blockstore.runtime.machine.monotonic import monotonic
-
-T = TypeVar("T")
 
 LoopRequest = tuple[Callable[[], Awaitable[Any]], Future[Any]]
 """An async function to run in the loop, and the future on which the thread waits for its result."""
@@ -52,7 +50,7 @@ class HostTask:
         self._messages = deque[LoopRequest | outcome.Outcome[Any]]()
         self._wakeup = asyncio.Event()
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Run `work` in a thread and serve its loop requests; cancellation waits for it."""
         trio.lowlevel.start_thread_soon(partial(self._work, work), self._post_message)
         cancelled: asyncio.CancelledError | None = None
@@ -86,13 +84,13 @@ class HostTask:
         result: T = message.unwrap()
         return result
 
-    def run_in_loop(self, wish: Callable[[], Awaitable[T]]) -> T:
+    def run_in_loop[T](self, wish: Callable[[], Awaitable[T]]) -> T:
         """Run an async function in the loop and return its result. Must be called from the worker thread."""
         future = Future[T]()
         self._post_message((wish, future))
         return future.result()
 
-    def _work(self, work: Callable[[], T]) -> T:
+    def _work[T](self, work: Callable[[], T]) -> T:
         """Run `work` with this task registered as the current thread's host."""
         _host.task = self
         try:

@@ -9,11 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Generator
 from functools import update_wrapper
 from types import CoroutineType, FunctionType, MethodType
-from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, cast
 
 from blockstore.arguments.boundary import check_arguments
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 class NeedsAsyncWith:
@@ -41,7 +39,7 @@ class NeedsNoAwait:
             raise TypeError(f"{type(self).__name__} cannot be awaited. Write `{self._usage}`.")
 
 
-def explain_missing_await(usage: str) -> Callable[[F], F]:
+def explain_missing_await[F: Callable[..., Any]](usage: str) -> Callable[[F], F]:
     """Return a decorator for an async method whose result is a handle, such as a bucket or a file.
 
     If the caller uses the coroutine in place of the handle, the error shows `usage`. The decorator adds a

@@ -104,7 +104,7 @@ class InlineLoop:
             inside = _TrioInternals()
             # The assignment raises AttributeError if the attribute is read-only.
             inside.runner.io_manager = _UnlockingIoManager(inside.runner.io_manager, self)
-        except (AttributeError, ImportError):
+        except AttributeError, ImportError:
             return  # `do` passes all work to the loop's thread, which needs only trio's public API.
         self._lock.acquire()
         self._internals = inside
@@ -172,7 +172,7 @@ class InlineLoop:
         """Run `work` in a step of the loop, without waiting for a loop that is held up. It must not raise."""
         try:
             self.run(work, may_wait=bool)
-        except (InvalidRequest, LoopBusy):
+        except InvalidRequest, LoopBusy:
             with suppress(trio.RunFinishedError):
                 self._pass_on(work)
 

@@ -6,15 +6,12 @@ from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import TypeVar
-
-T = TypeVar("T")
 
 _END = object()
 
 
 @contextmanager
-def read_ahead(items: Iterator[T], n: int = 2) -> Iterator[Iterator[T]]:
+def read_ahead[T](items: Iterator[T], n: int = 2) -> Iterator[Iterator[T]]:
     """Yield an iterator over `items` that prefetches up to `n` of them."""
     with ThreadPoolExecutor(1, "read ahead") as thread:
         pending: deque[Future[T | object]] = deque(thread.submit(next, items, _END) for _ in range(n))

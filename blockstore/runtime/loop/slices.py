@@ -8,20 +8,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable
 from itertools import islice
-from typing import TypeVar
 
 from blockstore.runtime.loop.lazy_trio import trio
 
-T = TypeVar("T")
-
-Sliced = Generator[None, None, T]
+type Sliced[T] = Generator[None, None, T]
 """A computation that yields wherever other tasks may run, and returns its result."""
 
 SLICE_ITEMS = 1_000
 """Items per slice, for work of a few microseconds per item."""
 
 
-def for_each_slice(items: Iterable[T], handle: Callable[[list[T]], object]) -> Sliced[None]:
+def for_each_slice[T](items: Iterable[T], handle: Callable[[list[T]], object]) -> Sliced[None]:
     """Pass the items to `handle` in nonempty slices. No item is drawn before the slice that handles it."""
     remaining = iter(items)
     while batch := list(islice(remaining, SLICE_ITEMS)):
@@ -31,7 +28,7 @@ def for_each_slice(items: Iterable[T], handle: Callable[[list[T]], object]) -> S
         yield
 
 
-async def run_sliced(work: Sliced[T]) -> T:
+async def run_sliced[T](work: Sliced[T]) -> T:
     """Run the computation and return its result, letting other tasks run between its slices."""
     while True:
         try:
@@ -42,7 +39,7 @@ async def run_sliced(work: Sliced[T]) -> T:
         await trio.lowlevel.checkpoint()
 
 
-def run_unsliced(work: Sliced[T]) -> T:
+def run_unsliced[T](work: Sliced[T]) -> T:
     """Run the computation in one step and return its result."""
     while True:
         try:

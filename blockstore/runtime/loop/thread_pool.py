@@ -10,14 +10,11 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from blockstore.runtime.machine.reentrancy import run_inside
 
-T = TypeVar("T")
 
-
-class ThreadPool(Generic[T]):
+class ThreadPool[T]:
     """A thread pool with an unbounded queue. `put` is thread-safe."""
 
     def __init__(self, do: Callable[[T], object], n_threads_max: int, name: str) -> None:

@@ -34,7 +34,7 @@ def lazy_module(name: str) -> Any:
         def __getattribute__(self, attribute: str) -> Any:
             try:
                 return getattr(import_module(), attribute)
-            except (AttributeError, ImportError):
+            except AttributeError, ImportError:
                 # A finalizer or handler has interrupted the import, and needs it before its call is refused.
                 if no_forks_in_imports._is_owned():  # type: ignore[attr-defined]
                     raise describe_refusal() from None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import sys
-import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
@@ -77,9 +76,4 @@ def call_at_worker_exit(callback: Callable[[], None], process: int) -> None:
         return
     package = sys.modules["multiprocessing"]
     if package.parent_process() is not None and package.get_start_method(allow_none=True) != "spawn":
-        util.Finalize(None, _call_after_threads, (callback,), exitpriority=-sys.maxsize)
-
-
-def _call_after_threads(callback: Callable[[], None]) -> None:
-    threading._shutdown()  # type: ignore[attr-defined]  # Before Python 3.12.4, a worker does this only later.
-    callback()
+        util.Finalize(None, callback, exitpriority=-sys.maxsize)

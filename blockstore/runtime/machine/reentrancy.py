@@ -16,14 +16,11 @@ import weakref
 from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from blockstore.errors import InvalidRequest
 from blockstore.runtime.machine.monotonic import monotonic
 from blockstore.runtime.machine.process_id import process_id
-
-A = TypeVar("A")
-T = TypeVar("T")
 
 log = logging.getLogger("blockstore.api")
 
@@ -80,7 +77,7 @@ def describe_refusal() -> InvalidRequest:
     return error
 
 
-def run_call(call: Callable[[A], T], argument: A) -> T:
+def run_call[A, T](call: Callable[[A], T], argument: A) -> T:
     """Run a blocking call of the program.
 
     Raises:
@@ -100,7 +97,7 @@ def run_call(call: Callable[[A], T], argument: A) -> T:
             run_deferred_closes()
 
 
-def run_inside(work: Callable[[], T]) -> T:
+def run_inside[T](work: Callable[[], T]) -> T:
     """Run a node's work, or an import, during which this thread's calls are refused."""
     was_inside, thread_state.is_inside = thread_state.is_inside, True
     try:

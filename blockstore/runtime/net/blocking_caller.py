@@ -19,7 +19,7 @@ from collections.abc import Coroutine, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from blockstore.config import DEADLINE_SWEEP_SECONDS
 from blockstore.errors import BlockStoreError, ConnectionLost
@@ -43,7 +43,6 @@ from blockstore.runtime.net.peer_identity import CheckServer
 from blockstore.runtime.net.result_pool import ResultPool
 from blockstore.runtime.net.seed_connections import take_seed_connection
 
-T = TypeVar("T")
 Outcome = RpcResponse | BlockStoreError
 
 _IDLE_SECONDS: Final = 0.05
@@ -54,7 +53,7 @@ _IDLE_BUFFER_BYTES_MAX: Final = 32 * MiB
 """The limit per caller, and thus per thread: four payloads of the maximum size."""
 
 
-def run(coroutine: Coroutine[Any, Any, T]) -> T:
+def run[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that never suspends, such as client code on a `BlockingCaller`."""
     try:
         coroutine.send(None)

@@ -206,9 +206,7 @@ class ConnectAttempt:
             )
         return sock
 
-    def _greet(
-        self, sock: socket.socket, greeting: HelloExchange, must_say_who: bool
-    ) -> Generator[None, None, None]:
+    def _greet(self, sock: socket.socket, greeting: HelloExchange, must_say_who: bool) -> Generator[None]:
         """Send the hello and yield until its response is verified."""
         try:
             greeting.send(sock)

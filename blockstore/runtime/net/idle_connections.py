@@ -9,14 +9,11 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 from collections.abc import Iterator
-from typing import Generic, TypeVar
 
 from blockstore.config import IDLE_CONNECTION_SECONDS, IDLE_TLS_BYTES_MAX
 
-C = TypeVar("C")
 
-
-class IdleConnections(Generic[C]):
+class IdleConnections[C]:
     """Idle connections, oldest first. No operation takes longer if there are more."""
 
     def __init__(self) -> None:

@@ -82,7 +82,7 @@ def find_numeric(host: str, port: int) -> AddressInfos | None:
     """Return the addresses for a numeric host, or None if `host` is a name."""
     try:
         return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
-    except (socket.gaierror, UnicodeError):
+    except socket.gaierror, UnicodeError:
         return None
 
 

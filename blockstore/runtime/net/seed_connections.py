@@ -5,7 +5,7 @@ Connections are keyed by the whole `Address`, so a client would otherwise keep t
 
 from __future__ import annotations
 
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from blockstore.errors import BlockStoreError, ConnectionLost
 from blockstore.runtime.interfaces import EMBEDDED, Address, BulkAddress
@@ -28,10 +28,9 @@ class ClientConnection(Protocol):
     def end(self, reason: BlockStoreError) -> None: ...
 
 
-C = TypeVar("C", bound=ClientConnection)
-
-
-def take_seed_connection(connections: dict[Address, C], address: Address, host_id: str) -> C | None:
+def take_seed_connection[C: ClientConnection](
+    connections: dict[Address, C], address: Address, host_id: str
+) -> C | None:
     """Remove and return a seed's connection that can serve `address`, or close it if it is redundant.
 
     The connection must have presented the node's certificate, and take the route that a new one would.

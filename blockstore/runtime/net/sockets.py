@@ -20,6 +20,7 @@ from blockstore.ids import KiB, MiB
 from blockstore.portability import (
     IS_MACOS,
     TCP_KEEPIDLE,
+    TCP_NOTSENT_LOWAT,
     peer_process,
     read_send_queue_bytes,
     short_path,
@@ -176,7 +177,7 @@ async def linger(sock: socket.socket) -> None:
                 if not sock.recv_into(ignored):
                     return
                 await trio.lowlevel.checkpoint()
-            except (BlockingIOError, ssl.SSLWantReadError):
+            except BlockingIOError, ssl.SSLWantReadError:
                 await trio.lowlevel.wait_readable(sock)
             except ssl.SSLWantWriteError:
                 await trio.lowlevel.wait_writable(sock)
@@ -240,9 +241,8 @@ def tune_tcp(sock: socket.socket) -> None:
     # Detect a dead machine within this time instead of after 15 minutes.
     if hasattr(socket, "TCP_USER_TIMEOUT"):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(STALL_SECONDS_MAX * 1000))
-    if hasattr(socket, "TCP_NOTSENT_LOWAT"):
-        with suppress(OSError):  # Some sandboxes lack it.
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
+    with suppress(OSError):  # Some sandboxes lack it.
+        sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
     if not IS_MACOS:
         with suppress(OSError):  # Linux before 6.15
             sock.setsockopt(socket.IPPROTO_TCP, _TCP_RTO_MAX_MS, RETRANSMIT_MS_MAX)

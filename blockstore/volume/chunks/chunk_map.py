@@ -10,11 +10,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, ItemsView, Iterator, MutableMapping
 from operator import itemgetter
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from blockstore.ids import ChunkId, VolumeId
-
-V = TypeVar("V")
 
 PageKey = tuple[VolumeId, int, int]
 """The volume, the epoch and the high bits of the chunk number."""
@@ -24,7 +22,7 @@ PAGE_BITS = 9
 _new_chunk_id = cast("Callable[[type[ChunkId], tuple[int, int, int]], ChunkId]", tuple.__new__)
 
 
-class ChunkMap(MutableMapping[ChunkId, V]):
+class ChunkMap[V](MutableMapping[ChunkId, V]):
     """The mapping. It must not change during an iteration; iterate over a `copy` instead."""
 
     __slots__ = ("_bits", "_length", "_shared", "pages")
@@ -113,7 +111,7 @@ class ChunkMap(MutableMapping[ChunkId, V]):
         return other
 
 
-class _Items(ItemsView[ChunkId, V]):
+class _Items[V](ItemsView[ChunkId, V]):
     """An items view that avoids a lookup per key."""
 
     _mapping: ChunkMap[V]

@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -28,7 +27,6 @@ from blockstore.volume.lsm.block_cache import BlockCache, HeldBlocks
 from blockstore.volume.lsm.sorted_run import BlockRange, BlocksMissing, SortedRun
 
 OnFetched = Callable[[BlockStoreError | None], None]
-T = TypeVar("T")
 
 OBSOLETE_CHECK_SECONDS = 0.25
 """How long a fetch waits for unresponsive nodes after its run has been replaced."""
@@ -69,7 +67,7 @@ async def _cancel_when_obsolete(ranges: Sequence[BlockRange], scope: trio.Cancel
     scope.cancel()
 
 
-async def with_blocks(reader: ChunkReader, clock: Clock, cache: BlockCache, work: Callable[[], T]) -> T:
+async def with_blocks[T](reader: ChunkReader, clock: Clock, cache: BlockCache, work: Callable[[], T]) -> T:
     """Return the result of `work`, fetching missing blocks and retrying as needed."""
     held: HeldBlocks = {}
     while True:

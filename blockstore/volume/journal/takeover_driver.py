@@ -8,7 +8,6 @@ from __future__ import annotations
 import logging
 import mmap
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 import msgspec
 import trio
@@ -50,8 +49,6 @@ from blockstore.volume.lsm.sorted_run import SortedRun
 from blockstore.volume.lsm.versioned_map import VersionedMap
 
 log = logging.getLogger("blockstore.volume")
-T = TypeVar("T")
-RootOrRun = TypeVar("RootOrRun", CheckpointRoot, RunInfo)
 
 LOAD_WINDOW_BYTES = 4 * MiB
 
@@ -249,7 +246,7 @@ async def _load_checkpoint(
     return root, tuple(info for info, _ in reversed(loaded))
 
 
-async def _read_or_relocate(
+async def _read_or_relocate[RootOrRun: (CheckpointRoot, RunInfo), T](
     world: OwnerServices, target: RootOrRun, read: Callable[[RootOrRun], Awaitable[T]]
 ) -> tuple[RootOrRun, T]:
     """Return a root or run and the result of `read`, relocating its chunks if they have moved."""

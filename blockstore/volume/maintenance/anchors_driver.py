@@ -203,7 +203,7 @@ class AnchorReviewer:
                 raise _ClonesChanged
             try:
                 needs = await call_owner(self._services, clone, request, op)
-            except (Busy, NotOwner, NotFound):
+            except Busy, NotOwner, NotFound:
                 refused_at = min(refused_at, clock.now())
             else:
                 if needs.disk_bytes is not None:

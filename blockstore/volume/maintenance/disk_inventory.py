@@ -19,7 +19,6 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from functools import partial
 from operator import itemgetter
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -46,7 +45,6 @@ from blockstore.volume.journal.tail import count_lost_bytes
 from blockstore.volume.journal.takeover_driver import seal_members
 
 log = logging.getLogger("blockstore.volume")
-T = TypeVar("T")
 
 EXAMINE_SECONDS = 3600.0
 """Interval of routine listings, which find fragments that a disk has lost silently."""
@@ -434,7 +432,7 @@ class DiskExaminer:
             journal.add(self._owner.journal.chunk)
         return self._checkpointer.chunks_on_disk(disk) | journal
 
-    async def _request(self, disk: DiskId, message: Request[T]) -> T:
+    async def _request[T](self, disk: DiskId, message: Request[T]) -> T:
         """Send a request to the disk's node and return the response."""
         world = self._services
         address = world.nodes.address_of_disk(disk)

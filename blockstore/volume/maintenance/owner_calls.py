@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TypeVar, cast
+from typing import cast
 
 from blockstore.codec.messages import VolumeCall, VolumeOp, VolumeRequest, WireStruct
 from blockstore.codec.wire.general_messages import check_response
@@ -11,10 +11,8 @@ from blockstore.ids import RequestId, VolumeId
 from blockstore.runtime.deadlines import Attempt
 from blockstore.volume.chunks.node_services import OwnerServices
 
-R = TypeVar("R", bound=WireStruct)
 
-
-async def call_owner(
+async def call_owner[R: WireStruct](
     services: OwnerServices, volume: VolumeId, request: RequestId, op: VolumeRequest[R]
 ) -> R:
     """Make one attempt at a request without a payload, at the owner that the local replica names."""

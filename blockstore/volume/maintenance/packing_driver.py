@@ -12,7 +12,6 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Map
 from contextlib import asynccontextmanager
 from functools import partial
 from itertools import accumulate, pairwise
-from typing import TypeVar
 
 import trio
 from msgspec.structs import replace
@@ -41,7 +40,6 @@ from blockstore.volume.maintenance.reference_groups import ReferenceGroups
 from blockstore.volume.memory.chunk_keys import ChunkKeyCollector
 
 log = logging.getLogger("blockstore.volume")
-T = TypeVar("T")
 
 KEYS_PER_REQUEST = 1_000
 """Keys scanned between two yields to the event loop."""
@@ -227,7 +225,7 @@ class ValuePacker:
         """Return the versions that the keys have in `chunks` now."""
         return await self._read_index(partial(self._state.map.versions_of, keys, chunks))
 
-    async def _read_index(self, query: Callable[[], T]) -> T:
+    async def _read_index[T](self, query: Callable[[], T]) -> T:
         """Let other tasks run, and then answer a query, fetching the index blocks that it needs."""
         await trio.lowlevel.checkpoint()
         self._next_step()

@@ -11,7 +11,6 @@ import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 import trio
 
@@ -52,7 +51,6 @@ from blockstore.volume.maintenance.disk_inventory import DiskExaminer
 from blockstore.volume.maintenance.owner_affinity import find_preferred_owner
 
 log = logging.getLogger("blockstore.volume")
-T = TypeVar("T")
 
 SCAN_SECONDS = 1.0
 BALANCE_SECONDS = 30.0

@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -22,7 +21,6 @@ from blockstore.volume.journal.owner_context import OwnerContext
 from blockstore.volume.journal.segments import SWEEP_KEYS, SegmentSweep
 
 log = logging.getLogger("blockstore.volume")
-T = TypeVar("T")
 
 COLLECT_PAUSE_SECONDS = 10.0
 """The pause between two rounds, so that a series of deletions shares one pass over the index."""
@@ -117,6 +115,6 @@ class SegmentCollector:
             sweep.abandon()
             raise
 
-    async def _with_blocks(self, work: Callable[[], T]) -> T:
+    async def _with_blocks[T](self, work: Callable[[], T]) -> T:
         """Run `work`, fetching any index blocks that it needs, and return its result."""
         return await with_blocks(self._services.reader, self._services.clock, self._state.map.cache, work)

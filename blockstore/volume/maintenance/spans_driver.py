@@ -12,7 +12,6 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -42,7 +41,6 @@ from blockstore.volume.maintenance.spans import (
 )
 
 log = logging.getLogger("blockstore.volume")
-T = TypeVar("T")
 
 SURVEY_POLL_SECONDS = 1.0
 SURVEY_IDLE_SECONDS = 5.0
@@ -207,7 +205,7 @@ class OwnerSpanMerger:
     def _find_aged_sequence(self) -> int:
         return self._ages.find_aged(self._state.sequence, self._services.clock.now())
 
-    async def _read_index(self, query: Callable[[], T]) -> T:
+    async def _read_index[T](self, query: Callable[[], T]) -> T:
         await trio.lowlevel.checkpoint()
         return await with_blocks(self._services.reader, self._services.clock, self._state.map.cache, query)
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from itertools import takewhile
-from typing import TypeVar
 
 import trio
 
@@ -41,7 +40,6 @@ from blockstore.volume.maintenance.segments import SegmentCollector
 from blockstore.volume.maintenance.spans_driver import OwnerSpanMerger
 
 log = logging.getLogger("blockstore.volume")
-T = TypeVar("T")
 
 CHECKPOINT_POLL_SECONDS = 0.5
 CHECKPOINT_SLOW_BYTES, CHECKPOINT_SLOW_SECONDS = 16 * MiB, 10.0
@@ -557,7 +555,7 @@ class VolumeMaintenance:
             self._purged_at = self._services.clock.now()
             await trio.lowlevel.checkpoint()
 
-    async def _with_blocks(self, work: Callable[[], T]) -> T:
+    async def _with_blocks[T](self, work: Callable[[], T]) -> T:
         """Run `work`, fetching any index blocks that it needs, and return its result."""
         return await with_blocks(self._services.reader, self._services.clock, self._state.map.cache, work)
 

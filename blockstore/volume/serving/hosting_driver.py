@@ -13,7 +13,6 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import islice
-from typing import TypeVar
 
 import msgspec
 import trio
@@ -53,7 +52,6 @@ from blockstore.volume.serving.service import VolumeService
 from blockstore.volume.serving.stats import host_metrics
 
 log = logging.getLogger("blockstore.volume")
-E = TypeVar("E", bound=BlockStoreError)
 
 HANDOVER_CHECK_SECONDS = 1.0
 """Interval between checks whether this node should hand over its volumes.
@@ -493,7 +491,7 @@ async def _cancel_gradually(scopes: list[trio.CancelScope]) -> None:
             await trio.lowlevel.checkpoint()
 
 
-def _first_of(group: BaseExceptionGroup[E]) -> E:
+def _first_of[E: BlockStoreError](group: BaseExceptionGroup[E]) -> E:
     """Return the first leaf exception of a nested exception group."""
     first = group.exceptions[0]
     return _first_of(first) if isinstance(first, BaseExceptionGroup) else first

@@ -6,8 +6,6 @@ the keys that it has staged. The module performs no I/O.
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from msgspec.structs import replace
 
 from blockstore.codec.messages import (
@@ -23,10 +21,8 @@ from blockstore.codec.messages import (
 )
 from blockstore.codec.wire.role_messages import NOTHING_PUBLISHED
 
-Op = TypeVar("Op")
 
-
-def at_published(op: Op, published: int) -> Op:
+def at_published[Op](op: Op, published: int) -> Op:
     """Return the request with `published` in place of the latest state. `listing.py` handles listings."""
     if isinstance(op, Lookup) and not op.at and op.key >= VERSION_KEYS:
         return replace(op, at=published)

@@ -134,7 +134,7 @@ def watch(repository: str, node: int, key_file: Path | None) -> None:
         files.add_key_slot(slot, secret)
         try:
             records.store_access(bridge_of(store), location, node, secret, variables)
-        except (InvalidRequest, NotFound, PermissionDenied):
+        except InvalidRequest, NotFound, PermissionDenied:
             # After other errors, the store may have the key.
             files.forget(f"keys/{slot}")
             raise

@@ -113,7 +113,7 @@ def _to_earliest_time(text: str) -> float:
         raise InvalidRequest(f"--since needs a time such as '2026-11-23 18:30' or '2h ago', not {text!r}.")
     try:
         return math.floor(times[0].replace(microsecond=0).timestamp())
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         raise InvalidRequest(f"The time {text!r} for --since is out of range.") from None
 
 

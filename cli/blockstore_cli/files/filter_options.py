@@ -6,15 +6,13 @@ import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import click
 
 from blockstore.errors import InvalidRequest, of_path
 from blockstore.sync.filter_rules import PathFilter, parse_rule
 from blockstore.sync.name_list import NameList, decode_lines, parse_name_list
-
-Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
 STANDARD_INPUT = ("-", "/dev/stdin", "/dev/fd/0")
 OPTION_ORDER_KEY = "blockstore.order of options"
@@ -72,7 +70,7 @@ OPTIONS = (  # The help lists these in reverse order.
 )
 
 
-def filter_options(needs: str = "") -> Callable[[Decorated], Decorated]:
+def filter_options[Decorated: Callable[..., Any]](needs: str = "") -> Callable[[Decorated], Decorated]:
     """Return a decorator that adds the filter options.
 
     The sentence `needs` is appended to the help of each.

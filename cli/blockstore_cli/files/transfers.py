@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import TypeVar
 
 import blockstore
 from blockstore import aio
@@ -15,10 +14,8 @@ from blockstore_cli.output import ProgressLine
 from blockstore_cli.settings import CliSettings
 from blockstore_cli.signals import interrupt_on_termination
 
-Result = TypeVar("Result")
 
-
-def run(program: Callable[[], Awaitable[Result]]) -> Result:
+def run[Result](program: Callable[[], Awaitable[Result]]) -> Result:
     """Run `program` under trio, and raise the first error instead of an exception group.
 
     The remaining errors come from transfers that the first one interrupted. Ctrl-C takes effect only at

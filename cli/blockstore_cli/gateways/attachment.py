@@ -389,7 +389,7 @@ class Attachment:
         try:
             record = AttachmentRecord(**json.loads(_read_text(self._record)))
         # The file is replaced atomically, so only a power failure can truncate it.
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return None
         return record if record.boot == _read_text(BOOT_ID) else None
 

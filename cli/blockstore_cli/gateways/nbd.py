@@ -6,7 +6,6 @@ import os
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from pathlib import Path
-from typing import TypeVar
 from urllib.parse import quote
 
 import click
@@ -31,9 +30,6 @@ from blockstore_cli.settings import CliSettings, CommandGroup, LocalCommand, exa
 
 SOCKET = Path("nbd.sock")
 TLS_REQUIRED_HINT = "Enable TLS with --tls PEM, or listen on a loopback address."
-
-
-T = TypeVar("T")
 
 
 def forget_device(tokens: WriterTokenStore, name: str) -> str:
@@ -75,7 +71,7 @@ def _show_progress(remaining: int) -> None:
         print_notice(f"Watching for clients that try to reconnect: {remaining} s left.")
 
 
-def _try_in_store(name: str, step: Callable[[VolumeSession], Awaitable[T]]) -> T | None:
+def _try_in_store[T](name: str, step: Callable[[VolumeSession], Awaitable[T]]) -> T | None:
     """Run a step that the gateway would otherwise take at its next connection. Return None on failure."""
     try:
         settings().location()
@@ -88,7 +84,7 @@ def _try_in_store(name: str, step: Callable[[VolumeSession], Awaitable[T]]) -> T
         return None
 
 
-async def _in_store(name: str, step: Callable[[VolumeSession], Awaitable[T]]) -> T:
+async def _in_store[T](name: str, step: Callable[[VolumeSession], Awaitable[T]]) -> T:
     async with open_async_store(settings()) as store:
         device = await store.block_device(name)
         return await step(resources_of(store).find_session(view_of(device)))

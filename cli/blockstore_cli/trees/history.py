@@ -234,7 +234,7 @@ def _lexists(tree: blockstore.FileTree, path: str) -> bool:
         tree.stat(path, follow_symlinks=False)
     except NotFound:
         raise
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     return True
 

@@ -85,5 +85,5 @@ def _resolve(tree: blockstore.FileTree, path: str) -> ResolvedPath | None:
         return run_on_tree(tree, lambda it: resolve_path(it, path.rstrip("/") or "/", OPERATION_SECONDS))
     except NotFound:
         raise
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None

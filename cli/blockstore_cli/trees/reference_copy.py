@@ -77,7 +77,7 @@ def find_reference_copy(store: blockstore.Store, source_text: str, target_text: 
         is_inside = not origin.tree.snapshot_name and PurePosixPath(path).is_relative_to(origin.argument.path)
         if is_inside and type(source) is not type(target):
             return None  # An upload or download may copy a directory into itself.
-    except (InvalidRequest, OSError):  # The ordinary copy reports what applies to it.
+    except InvalidRequest, OSError:  # The ordinary copy reports what applies to it.
         if is_object_address(source_text) and is_object_address(target_text):
             raise
         return None

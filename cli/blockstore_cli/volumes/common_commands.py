@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import datetime
-from typing import TypeVar, cast
+from typing import cast
 
 import click
 
@@ -47,8 +47,6 @@ from blockstore_cli.volumes.set_policy import convert, durability_option, no_wai
 from blockstore_cli.volumes.snapshot_commands import build_snapshot_group
 from blockstore_cli.volumes.versioning import describe_versioning, warn_of_versions
 
-Run = TypeVar("Run", bound=Callable[..., None])
-
 yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 
 
@@ -70,19 +68,19 @@ def format_settings(states: Mapping[str, str]) -> str:
     return ", ".join(name if state == "enabled" else f"{name} ({state})" for name, state in states.items())
 
 
-def _force_option_for(kind: VolumeKindSpec) -> Callable[[Run], Run]:
+def _force_option_for[Run: Callable[..., None]](kind: VolumeKindSpec) -> Callable[[Run], Run]:
     """Return a decorator that adds --force to a command for block devices, and nothing to others."""
     return lambda command: force_option(command) if kind.kind == "block" else command
 
 
-def _even_locked_option_for(kind: VolumeKindSpec) -> Callable[[Run], Run]:
+def _even_locked_option_for[Run: Callable[..., None]](kind: VolumeKindSpec) -> Callable[[Run], Run]:
     """Return a decorator that adds --even-locked to a command for buckets, and nothing to others."""
     help_text = "Delete the bucket even if it has Object Lock and versions. This needs the role admin."
     option = click.option("--even-locked", is_flag=True, help=help_text)
     return lambda command: option(command) if kind.kind == "bucket" else command
 
 
-def new_volume_options(command: Run) -> Run:
+def new_volume_options[Run: Callable[..., None]](command: Run) -> Run:
     """Add the options --policy, --durability and --exist-ok to a create command."""
     for option in (
         click.option(

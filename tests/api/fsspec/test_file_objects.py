@@ -1,4 +1,4 @@
-"""Libraries must not mistake our file objects for local files. `make lowest` runs this with pandas 2."""
+"""Libraries must not mistake our file objects for local files."""
 
 from __future__ import annotations
 

@@ -220,7 +220,6 @@ def test_failed_write_through_a_cache_changes_nothing(fs, folder, tmp_path, cach
         raise KeyError("older")
     except KeyError:
         write(lambda: fsspec.core.OpenFile(cached, path, "wb"), b"complete")
-        if fsspec.__version__ != "2024.6.0":  # Its caches cannot close a text file, on any file system.
-            write(lambda: fsspec.core.OpenFile(cached, path, "wt"), "complete")
+        write(lambda: fsspec.core.OpenFile(cached, path, "wt"), "complete")
         fs.put(__file__, f"{folder}/upload")
     assert (fs.cat(path), fs.exists(f"{folder}/upload")) == (b"complete", True)

@@ -81,11 +81,11 @@ def close_files(fs):
     close_unclosed_files(bridge_of(fs._store()))
 
 
-# In a cycle, the `GzipFile` of some Python versions fails on any file. The next test covers that.
+# In a cycle, a `GzipFile` fails on any file. The next test covers that.
 CASES = [
     case
     for case in itertools.product(WRITERS, ["dropped", "cycle", "alive"])
-    if case != ("GzipFile", "cycle") or sys.version_info < (3, 12)
+    if case != ("GzipFile", "cycle")
 ]
 
 

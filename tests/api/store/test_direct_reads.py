@@ -31,10 +31,6 @@ from tests.support.waiting import LIMIT_SECONDS, wait_until
 OLD, NEW = b"o" * 4096, b"n" * 4096
 NAMES = [f"{number:03}" for number in range(100)]
 
-needs_cached_reads = pytest.mark.skipif(
-    not hasattr(os, "RWF_NOWAIT"), reason="this build of Python cannot read without waiting"
-)
-
 
 @pytest.fixture
 def embedded(tmp_path: Path) -> Generator[blockstore.Store]:
@@ -112,7 +108,6 @@ def checkpoint(bucket: Any) -> None:
     assert not service.state.map.n_changed
 
 
-@needs_cached_reads
 def test_lookups_and_first_reads_need_no_step(reopened, monkeypatch) -> None:
     requests = count_calls(monkeypatch, reopened._bridge, "run")
     assert without_step(monkeypatch, reopened.exists, NAMES) is True
@@ -123,7 +118,6 @@ def test_lookups_and_first_reads_need_no_step(reopened, monkeypatch) -> None:
     assert not requests
 
 
-@needs_cached_reads
 def test_value_is_cached_at_its_second_read(reopened) -> None:
     cached = service_of(reopened)._cache._values
     assert {reopened.get(name) for name in NAMES} == {OLD}
@@ -196,7 +190,6 @@ def test_key_in_an_uncached_block_is_not_missing(reopened) -> None:
         assert reopened.exists(name)
 
 
-@needs_cached_reads
 def test_damaged_page_is_not_returned(reopened, monkeypatch) -> None:
     peeks = list[None]()
     monkeypatch.setattr(real_file.RealFile, "peek", lambda *_: (peeks.append(None), NEW)[1])
@@ -204,7 +197,6 @@ def test_damaged_page_is_not_returned(reopened, monkeypatch) -> None:
     assert peeks
 
 
-@needs_cached_reads
 def test_descriptor_stays_open_during_a_read(reopened, monkeypatch) -> None:
     read_cached, descriptors = real_file.read_cached, list[tuple[int, os.stat_result]]()
 

@@ -12,7 +12,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TypeVar
 
 import pytest
 
@@ -23,8 +22,6 @@ from blockstore.gateway.csi.errors import StatusCode
 from tests.support.csi_client import CsiClient
 from tests.support.csi_controller import Sidecars, fails_with, record_names, retried, tree_names
 from tests.support.waiting import LIMIT_SECONDS
-
-T = TypeVar("T")
 
 
 @pytest.fixture
@@ -66,7 +63,7 @@ def test_controller_stops_if_another_thread_receives_the_signal(cluster):
         assert sidecars.volume_ids() == []
 
 
-def test_two_controllers_agree_under_concurrent_calls(cluster: LocalCluster) -> None:
+def test_two_controllers_agree_under_concurrent_calls[T](cluster: LocalCluster) -> None:
     with (
         blockstore.connect(cluster.location, credentials=cluster.credentials) as store,
         controller_process(cluster) as first,

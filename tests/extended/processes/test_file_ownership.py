@@ -99,7 +99,7 @@ def open_as_app(path: Path) -> str:
     """Open the store as `APP` in a forked child and return the outcome."""
     reads, writes = os.pipe()
     with warnings.catch_warnings():
-        # Python 3.12 warns about threads, but ours are fork-aware.
+        # Python warns about threads, but ours are fork-aware.
         warnings.simplefilter("ignore", DeprecationWarning)
         child = os.fork()
     if not child:

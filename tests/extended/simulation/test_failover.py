@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 import statistics
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import pytest
 import trio
@@ -19,8 +18,6 @@ from tests.support.simulation.plan import CLOCK_RATES
 from tests.support.simulation.product_log import capture_product_log
 from tests.support.simulator.scheduler import run_simulated
 from tests.support.simulator.world import SimulatedWorld
-
-T = TypeVar("T")
 
 MEDIAN_SECONDS_MAX = 0.84
 """Real daemons take about 0.05 s longer and must stay under 0.9 s."""
@@ -55,7 +52,7 @@ class FailoverScenario:
         await trio.sleep(1.0)
 
 
-def simulate(seed: int, n_nodes: int, work: Callable[[FailoverScenario], Awaitable[T]]) -> T:
+def simulate[T](seed: int, n_nodes: int, work: Callable[[FailoverScenario], Awaitable[T]]) -> T:
     results: list[T] = []
 
     async def main() -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.pidfd import pidfd_open, pidfd_send_signal
+from tests.support.system_calls import pidfd_open, pidfd_send_signal
 from tests.support.waiting import wait_until
 
 REPOSITORY = Path(__file__).parents[3]

@@ -16,6 +16,7 @@ from blockstore.codec.messages import ListKeys, VolumeInfo
 from blockstore.models.tree import is_block, span_of, span_prefix
 from tests.support.mounts.fixtures import MountProcess
 from tests.support.seeds import seeds
+from tests.support.system_calls import copy_file_range
 from tests.support.waiting import LIMIT_SECONDS
 
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 1, 2, 16
@@ -177,7 +178,7 @@ def test_copy_file_range_shares_stored_data(store: blockstore.Store, here: Path)
     ]
     with (here / "source").open("rb") as source, (here / "copy").open("wb") as copy:
         copied = 0
-        while n_bytes := os.copy_file_range(source.fileno(), copy.fileno(), len(content)):
+        while n_bytes := copy_file_range(source.fileno(), copy.fileno(), len(content)):
             copied += n_bytes
     assert copied == len(content)
     is_right = (here / "copy").read_bytes() == content
@@ -193,7 +194,7 @@ def test_copy_file_range_shares_stored_data(store: blockstore.Store, here: Path)
     assert is_right, "writing to the copy must not change the source"
     with (here / "source").open("rb") as source, (here / "part").open("wb") as copy:
         # Too small to share, so the bytes are copied.
-        os.copy_file_range(source.fileno(), copy.fileno(), 3_000, 1_234)
+        copy_file_range(source.fileno(), copy.fileno(), 3_000, 1_234)
     assert (here / "part").read_bytes() == content[1_234:4_234]
 
 

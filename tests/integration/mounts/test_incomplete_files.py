@@ -24,6 +24,7 @@ from blockstore_cli.main import run
 from tests.support.mounts.exported import errno_of
 from tests.support.mounts.fixtures import NUMBERS, MountProcess
 from tests.support.mounts.takeover import exchange
+from tests.support.system_calls import copy_file_range
 from tests.support.waiting import LIMIT_SECONDS, wait_for
 
 DATA = b"x" * 64 * KiB
@@ -164,7 +165,7 @@ def test_incomplete_file_is_not_published(site) -> None:
     assert errno_of(exchange, temporary, doc) == errno_of(exchange, doc, temporary) == errno.EIO
     assert errno_of(os.link, temporary, site.path / "link") == errno.EIO
     with temporary.open("rb") as source, (site.path / "copy").open("wb") as target:
-        assert errno_of(os.copy_file_range, source.fileno(), target.fileno(), 4) == errno.EIO
+        assert errno_of(copy_file_range, source.fileno(), target.fileno(), 4) == errno.EIO
     assert site.stored("doc") == b"precious"
     assert site.has_logged_refusal("doc.tmp")
     assert [site.sync("doc.tmp") for _ in range(2)] == [errno.EIO, 0]

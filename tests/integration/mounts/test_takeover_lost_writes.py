@@ -21,6 +21,7 @@ from tests.support.mounts.takeover import (
     exchange,
     held,
 )
+from tests.support.system_calls import copy_file_range
 from tests.support.waiting import wait_until
 
 __all__ = ["begin", "held"]
@@ -115,7 +116,7 @@ def test_file_with_a_loss_is_not_published(held, ending) -> None:
         assert errno_of(exchange, temporary, doc) == errno_of(exchange, doc, temporary) == errno.EIO
         assert errno_of(os.link, temporary, held.path / "link") == errno.EIO
         source, target = held.open("doc.tmp", os.O_RDONLY), held.open("copy")
-        assert errno_of(os.copy_file_range, source, target, 3) == errno.EIO
+        assert errno_of(copy_file_range, source, target, 3) == errno.EIO
         held.hand_over()
     assert held.stored("doc") == b"precious"
     wait_until(lambda: held.find_unreported_loss() == errno.EIO)  # only `close` has told the writer

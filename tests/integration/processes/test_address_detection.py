@@ -37,7 +37,7 @@ def machine(tmp_path: Path) -> Machine:
     """A function that runs the CLI in a network namespace configured by a script."""
     try:
         subprocess.run(["unshare", "--net", "ip", "link"], check=True, capture_output=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip("network namespaces take root and iproute2")
 
     def start(script: str, *line: str) -> subprocess.Popen[str]:

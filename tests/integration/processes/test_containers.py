@@ -52,7 +52,7 @@ def inside(directory: Path, path: Path) -> tuple[str, ...]:
 def containers() -> None:
     try:
         subprocess.run(["unshare", "--mount", "true"], check=True, capture_output=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip("mount namespaces take root")
 
 

@@ -20,7 +20,7 @@ from blockstore.daemon.local_cluster import find_free_ports
 from blockstore.volume.memory.shares import split_budget
 from blockstore_cli import main
 from tests.support.command_line import mentions
-from tests.support.pidfd import pidfd_open
+from tests.support.system_calls import pidfd_open
 from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 

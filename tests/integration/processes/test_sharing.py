@@ -78,7 +78,7 @@ def held(directory: Path, *before: str, **options: object) -> Generator[subproce
 def forked(work: Callable[[], object]) -> int:
     """Run `work` in a forked child and return its PID. The child exits with 0 on success."""
     with warnings.catch_warnings():
-        # Python 3.12 warns about threads, but ours are fork-aware.
+        # Python warns about threads, but ours are fork-aware.
         warnings.simplefilter("ignore", DeprecationWarning)
         child = os.fork()
     if child:

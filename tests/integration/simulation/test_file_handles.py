@@ -41,6 +41,10 @@ class ExportedMount:
         self.dispatcher = ExportDispatcher(self.state, self._fetch_space)
         self.kernel = SimKernel(self.dispatcher, tree._session)
 
+    def close(self) -> None:
+        self.dispatcher.close()
+        self.nodes.ledger.close()
+
     async def _fetch_space(self) -> tuple[int, int]:
         return 1 << 40, 1 << 40
 
@@ -80,7 +84,7 @@ def with_export(directory: Path, work: Work, *, stored_by_fsync: bool = False) -
         try:
             await work(mount, tree, numbers)
         finally:
-            mount.nodes.ledger.close()
+            mount.close()
 
     run("replicated(3)", 3, script)
 
@@ -275,7 +279,7 @@ def test_an_orphan_serves_a_predecessors_descriptor_but_cannot_be_opened(tmp_pat
         with pytest.raises(OSError, match=os.strerror(errno.ESTALE)):
             await successor.kernel.open(number)
         assert (await successor.state.inode(await successor.state.resolve(number))).size == 3
-        successor.nodes.ledger.close()
+        successor.close()
 
     with_export(tmp_path, work)
 

@@ -141,10 +141,6 @@ def test_signal_handlers_may_raise_or_call_the_store(
                 write()
             except TooLate:
                 continue
-            except SystemError as error:
-                # `os.stat` in CPython 3.11.2 continues after a handler raises, and may run the next handler.
-                if not isinstance(error.__cause__, TooLate):
-                    raise
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, previous)

@@ -149,7 +149,7 @@ def test_a_child_made_by_fork_is_a_client_of_its_parent(directory):
     with blockstore.open(directory) as store:
         bucket = store.bucket("b")
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12 warns of threads
+            warnings.simplefilter("ignore", DeprecationWarning)  # Python warns of threads
             child = os.fork()
         if not child:
             code = 1

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import pytest
 import trio
@@ -47,8 +47,7 @@ from blockstore.runtime.trio_caller import TrioCaller
 from tests.support.rpc_harness import HELLO, REAL_KINDS, RpcHarness
 from tests.support.waiting import LIMIT_SECONDS, NEVER_SECONDS
 
-T = TypeVar("T")
-Program = Callable[[Caller], Coroutine[Any, Any, T]]
+type Program[T] = Callable[[Caller], Coroutine[Any, Any, T]]
 CALLERS: tuple[Literal["trio", "asyncio", "blocking"], ...] = ("trio", "asyncio", "blocking")
 HUNG_UP = (errno.ECONNRESET, errno.EPIPE, errno.ENOTCONN)
 """Errors from recv, send and shutdown after the peer closed with unread bytes."""
@@ -93,7 +92,7 @@ class CallerHarness:
             hello=None if harness.authority else Hello(name, HELLO.release),
         )
 
-    def run(self, program: Program[T], name: str = "tester") -> T:
+    def run[T](self, program: Program[T], name: str = "tester") -> T:
         if self.caller == "blocking":
             with self.blocking_caller(name) as caller:
                 return run(program(caller))
@@ -107,7 +106,7 @@ class CallerHarness:
 
         return trio.run(main)
 
-    async def _under_asyncio(self, program: Program[T], name: str) -> T:
+    async def _under_asyncio[T](self, program: Program[T], name: str) -> T:
         harness = self.harness
         context = offer_records(harness.authority.client_context(name)) if harness.authority else None
         hello = None if harness.authority else Hello(name, HELLO.release)

@@ -66,6 +66,7 @@ def test_prefetch_is_refused_where_cached_reads_cannot_succeed(
     assert files.prefetch(str(path), 0, 5) == files.read_now(str(path), ((0, memoryview(bytearray(5))),))
     assert not files.prefetch(str(path), 5, 5)
     monkeypatch.delattr("os.RWF_NOWAIT", raising=False)
+    monkeypatch.setattr("blockstore.portability._preadv2", None)
     assert not files.prefetch(str(path), 0, 5)
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import tarfile
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -23,9 +22,8 @@ def with_each(name: str) -> pytest.MarkDecorator:
 
 
 def unpack(archive: Path, directory: Path) -> Path:
-    safely: dict[str, Any] = {"filter": "data"} if hasattr(tarfile, "data_filter") else {}  # 3.11.4 has it
     with tarfile.open(archive) as source:
-        source.extractall(directory, **safely)
+        source.extractall(directory)
     return directory
 
 

@@ -11,10 +11,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from queue import SimpleQueue
-from typing import TypeVar
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 COPIED = ("blockstore", "cli", "tests", "chaos", "docs", "packaging")
 
@@ -33,7 +29,7 @@ class SourceCopyPool:
         for copy in copies:
             self._free.put(copy)
 
-    def map(self, work: Callable[[T, SourceCopy], R], tasks: Iterable[T]) -> Iterator[R]:
+    def map[T, R](self, work: Callable[[T, SourceCopy], R], tasks: Iterable[T]) -> Iterator[R]:
         """Return the results of `work` in task order. Each call has exclusive use of one copy."""
 
         def with_a_copy(task: T) -> R:

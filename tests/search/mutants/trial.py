@@ -24,8 +24,8 @@ from typing import Literal
 
 from tests.search.mutants.copies import SourceCopy
 from tests.search.mutants.patch import KILLER_FOLDERS, Killer, Mutant, StalePatch, read_source
-from tests.support.pidfd import pidfd_open
 from tests.support.seeds import FIXED_SEED, SEED_VARIABLE
+from tests.support.system_calls import pidfd_open
 from tests.support.waiting import LIMIT_VARIABLE
 
 SECONDS_MAX = 600

@@ -14,17 +14,13 @@ import stat
 import struct
 import sys
 import unicodedata
+from compression import zstd
 from functools import partial
 from pathlib import Path
 
 import msgpack
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
-try:
-    from compression import zstd  # from Python 3.14 on
-except ImportError:
-    from backports import zstd
 
 
 def data_key_of(repository, secret):

@@ -21,13 +21,9 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import product
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from tests.support.crash.losses import DiskState, WatchedDisk, losses
-
-F = TypeVar("F")
-F_co = TypeVar("F_co", covariant=True)
-T = TypeVar("T")
 
 STAGGERS = (0, 2, None)
 """Disk steps to run before requesting the next operation. None runs until the disk is idle."""
@@ -42,7 +38,7 @@ USE_EVERY = 8
 """One in this many distinct recovered disks receives more writes and crashes again."""
 
 
-class CrashWorkload(Protocol[F_co]):
+class CrashWorkload[F_co](Protocol):
     """Runs operations on one disk and records what was requested and acknowledged."""
 
     def ask(self, operation: str) -> None: ...
@@ -50,7 +46,7 @@ class CrashWorkload(Protocol[F_co]):
     def facts(self) -> F_co: ...
 
 
-class CrashSubject(Protocol[F]):
+class CrashSubject[F](Protocol):
     @property
     def name(self) -> str: ...
 
@@ -110,7 +106,7 @@ class CrashCheckFailed(AssertionError):
 
 
 @dataclass
-class CrashExplorer(Generic[F]):
+class CrashExplorer[F]:
     subject: CrashSubject[F]
     depth: int = DEPTH
     use_every: int = USE_EVERY
@@ -199,14 +195,14 @@ class CrashExplorer(Generic[F]):
             self._path.pop()
         self._path.pop()
 
-    def _judge(self, judge: Callable[[], T]) -> T:
+    def _judge[T](self, judge: Callable[[], T]) -> T:
         try:
             return judge()
         except Exception as error:
             raise CrashCheckFailed("; ".join(self._path) + f": {error!r}") from error
 
 
-def sequences(
+def sequences[F](
     subject: CrashSubject[F], n_operations: int
 ) -> Iterator[tuple[str, int | None, tuple[str, ...]]]:
     """Yield the initial state, stagger and operations of each sequence."""

@@ -11,7 +11,7 @@ import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import patch
 
 import trio
@@ -20,8 +20,6 @@ import trio._core._run as trio_run  # private: trio has no public view of its pe
 from blockstore.runtime.loop.thread_pool import ThreadPool
 from tests.support.fault_sweeps.isolation import fail_case
 from tests.support.simulator.scheduler import seeded_scheduling
-
-T = TypeVar("T")
 
 HANG_SECONDS = 300.0
 """The virtual time after which a run counts as a hang."""
@@ -58,13 +56,13 @@ def _run_job(pool: ThreadPool[Any], job: object) -> None:
         fail_case("Hang: an exception ended a disk thread, so its job never completes.")
 
 
-async def _run_while_loop_waits(work: Callable[..., T], *args: object, **_: object) -> T:
+async def _run_while_loop_waits[T](work: Callable[..., T], *args: object, **_: object) -> T:
     await trio.lowlevel.checkpoint()
     with ThreadPoolExecutor(1) as thread:  # Some work starts its own event loop.
         return thread.submit(work, *args).result()
 
 
-def run_deterministically(run_number: int, main: Callable[[], Awaitable[T]]) -> T:
+def run_deterministically[T](run_number: int, main: Callable[[], Awaitable[T]]) -> T:
     """Run `main` under trio. The number selects the seed and the start time."""
     clock, rng = _JumpingClock(run_number * HANG_SECONDS), random.Random(run_number)
     replacements: list[tuple[object, str, object]] = [

@@ -8,11 +8,9 @@ import signal
 import sys
 import traceback
 from collections.abc import Callable
-from typing import NoReturn, TypeVar, cast
+from typing import NoReturn, cast
 
 from tests.support.waiting import LIMIT_SECONDS
-
-T = TypeVar("T")
 
 CPU_SECONDS_MAX = 30
 """A case needs less than a second and a batch about ten, so this detects a busy loop."""
@@ -39,7 +37,7 @@ def fail_case(reason: str) -> NoReturn:
     exit_with(CaseFailed(f"{reason}\n{trace}"))
 
 
-def run_in_fork(work: Callable[[], T]) -> T:
+def run_in_fork[T](work: Callable[[], T]) -> T:
     """Return the result of `work`, or raise CaseFailed if it raises, hangs or crashes."""
     reader, writer = os.pipe()
     if not (pid := os.fork()):

@@ -90,7 +90,7 @@ class SweepRunner:
                         results[0] = CaseResult(batch[0], FAILED, details)
                     yield from results
                 else:
-                    yield from map(CaseResult, batch, outcomes)
+                    yield from map(CaseResult, batch, outcomes, strict=False)
 
     def run_case(self, case: str) -> CaseResult:
         group = next(filter(case.startswith, GROUPS))

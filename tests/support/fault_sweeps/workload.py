@@ -112,7 +112,7 @@ async def _read(handle: Any, volume: str, key: int) -> bytes | None:
         return bytes(
             await (handle.get if volume == "bucket" else handle.read)(str(key), timeout=TIMEOUT_SECONDS)
         )
-    except (NotFound, FileNotFoundError):
+    except NotFound, FileNotFoundError:
         return None
 
 

@@ -139,7 +139,7 @@ def fuzz(name: str, seed: int, first_block: int, n_blocks: int) -> FuzzReport:
                         except Exception as format_error:
                             problem = f"{type(format_error).__name__} in the words of {type(error).__name__}"
                             report.findings.append(FuzzFinding(name, seed, number, data, problem))
-                except (Exception, DecoderHung):
+                except Exception, DecoderHung:
                     report.findings.append(FuzzFinding(name, seed, number, data, examine(decoder, data)))
                 if clock() - before > HANG_SECONDS:
                     # recheck by CPU time: the process may have been descheduled

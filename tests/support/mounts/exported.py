@@ -13,6 +13,7 @@ from pathlib import Path
 
 from blockstore.gateway.fuse.mount_options import FORCED_FLAGS
 from blockstore.gateway.fuse.mounting import mount, unmount
+from tests.support.system_calls import pidfd_open, pidfd_send_signal
 
 COMMAND = [sys.executable, "-m", "blockstore_cli.main"]
 STEERED = "tests.support.mounts.steered_server"
@@ -20,9 +21,9 @@ STEERED = "tests.support.mounts.steered_server"
 
 def signal_and_wait(pid: int, number: int) -> None:
     """Signal a process that need not be a child, and wait until it has exited."""
-    process = os.pidfd_open(pid)
+    process = pidfd_open(pid)
     try:
-        signal.pidfd_send_signal(process, number)
+        pidfd_send_signal(process, number)
         assert select.select([process], [], [], 60)[0], "the process did not exit"
     finally:
         os.close(process)

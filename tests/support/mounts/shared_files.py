@@ -28,6 +28,7 @@ from blockstore.models.tree import BLOCK_BYTES, SPAN_BYTES
 from blockstore.models.tree_blocks import BLOCKS_MAX, CHANGE_BYTES_MAX, DENSE
 from tests.support.acls import ACCESS, acl
 from tests.support.mounts.takeover import exchange
+from tests.support.system_calls import copy_file_range
 
 NAMES = ("a", "b", "c")
 END = 1 << 40
@@ -111,7 +112,7 @@ def _zero_locally(file: int, mode: int, start: int, n_bytes: int) -> None:
 
 def _copy_range(source: int, target: int, n_bytes: int, source_start: int, target_start: int) -> int:
     n_copied = 0
-    while count := os.copy_file_range(
+    while count := copy_file_range(
         source, target, n_bytes - n_copied, source_start + n_copied, target_start + n_copied
     ):
         n_copied += count

@@ -30,6 +30,7 @@ from blockstore.gateway.fuse.protocol import FuseOp
 from blockstore.gateway.fuse.takeover import kernel
 from blockstore.gateway.fuse.takeover import server as server_driver
 from blockstore.gateway.fuse.takeover.server import RecordedConnection
+from blockstore.runtime.net.tls import create_memory_file
 from blockstore.trees import range_locks
 from blockstore_cli import main
 from blockstore_cli.trees import mount  # noqa: F401 - imported once for all servers
@@ -70,7 +71,7 @@ def inject(fault: str) -> None:
 
         vars(range_locks)["try_commit"] = commit_and_die
     elif kind.startswith("nfsd="):
-        statistics = os.memfd_create("nfsd")
+        statistics = create_memory_file("nfsd")
         os.write(statistics, f"rc 0 0 0\nth {kind[5:]} 0 0.000\n".encode())
         kernel.NFSD_STATISTICS = Path(f"/proc/self/fd/{statistics}")
     elif kind == "unwatched":

@@ -108,7 +108,7 @@ class RawClient:
                 _, message, _ = self.receive()
                 if isinstance(message, Failed):
                     last_error = str(WIRE.error_of(message))
-        except (EOFError, ConnectionError, ssl.SSLError):
+        except EOFError, ConnectionError, ssl.SSLError:
             return last_error
 
     def wait_for_hangup(self) -> None:
@@ -253,7 +253,7 @@ def admits(node: LocalNode, bundle: Bundle) -> bool:
     try:
         with RawClient(node, bundle) as client:
             client.ask(Ping())
-    except (PermissionDenied, EOFError, ConnectionError, ssl.SSLError):
+    except PermissionDenied, EOFError, ConnectionError, ssl.SSLError:
         return False
     return True
 

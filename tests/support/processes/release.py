@@ -1,6 +1,7 @@
 """Run earlier releases from the repository's history.
 
-Each release is unpacked once into `.venv/releases/` and uses the currently installed dependencies.
+Each release is unpacked once into `.venv/releases/`. Some do not work on Python 3.15, so tests run them in
+`.venv-released`, on the Python that their users have.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import io
 import os
 import shutil
 import subprocess
+import sys
 import tempfile
 import zipfile
 from pathlib import Path
@@ -17,13 +19,21 @@ from tests.support.paths import ROOT
 
 COMMIT = "7dafc12"
 RELEASE_CACHE = ROOT / ".venv" / "releases"
+RELEASED_PYTHON = ROOT / ".venv-released" / "bin" / "python"
 
 CURRENT_SOURCE = ("env", "PYTHONSAFEPATH=1")
 """Command prefix that runs the current source, regardless of the working directory."""
 
 
 def released(commit: str = COMMIT) -> tuple[str, ...]:
-    """Return the command prefix that runs the source of `commit`."""
+    """Return the prefix that makes a command of this Python run `commit`, on `RELEASED_PYTHON`."""
+    assert RELEASED_PYTHON.exists(), "Earlier releases need their Python: `make .venv-released/installed`."
+    replace_python = '[ "$2" -ef "$1" ] || { echo "$2 is not $1." >&2; exit 64; }; shift 2; exec "$0" "$@"'
+    return (*source_of(commit), "sh", "-c", replace_python, str(RELEASED_PYTHON), sys.executable)
+
+
+def source_of(commit: str) -> tuple[str, ...]:
+    """Return the command prefix that runs the source of `commit` on this Python, for comparisons."""
     directory = RELEASE_CACHE / commit
     if not directory.exists():
         _unpack(commit, directory)

@@ -174,7 +174,7 @@ class SimRaftMember:
         assert self.core is not None
         try:
             ready = self.core.propose(commands, self.clock(), is_urgent=self.core.log.last_index % 2 == 0)
-        except (NotLeader, Busy):
+        except NotLeader, Busy:
             return
         self.proposed |= {entry.index: (entry.term, entry.payload) for entry in ready.persist}
         self.execute(ready)
@@ -193,7 +193,7 @@ class SimRaftMember:
         assert self.core is not None
         try:
             self.execute(self.core.change_members(voters, learners, self.clock()))
-        except (NotLeader, Busy, InvalidRequest):
+        except NotLeader, Busy, InvalidRequest:
             return False
         return True
 

@@ -6,7 +6,6 @@ import random
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import trio
 
@@ -24,8 +23,6 @@ from tests.support.simulation.bootstrap import make_machines
 from tests.support.simulator.backends import SimBackend
 from tests.support.simulator.local_reads import SimLocalFiles
 from tests.support.simulator.world import SimMachine, SimulatedWorld
-
-T = TypeVar("T")
 
 REVIVE_SECONDS = 1.0
 """Delay before the simulated supervisor restarts a daemon that exited."""
@@ -186,5 +183,5 @@ class SimCluster:
         )
 
 
-async def _inline(work: Callable[[], T]) -> T:
+async def _inline[T](work: Callable[[], T]) -> T:
     return work()

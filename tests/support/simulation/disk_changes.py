@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -27,8 +26,6 @@ from tests.support.simulator.backends import SimBackend
 from tests.support.simulator.disk import SimDisk
 from tests.support.simulator.scheduler import run_simulated
 from tests.support.simulator.world import SimulatedWorld
-
-T = TypeVar("T")
 
 WAIT_SECONDS_MAX = 180.0
 N_KEYS = 12
@@ -200,7 +197,7 @@ class DiskScenario:
         return set(self.cluster.copies()) == {n_copies}
 
 
-async def retry(call: Callable[[], Awaitable[T]]) -> T:
+async def retry[T](call: Callable[[], Awaitable[T]]) -> T:
     with trio.fail_after(WAIT_SECONDS_MAX):
         while True:
             with suppress(*EXPECTED_ERRORS):

@@ -6,7 +6,6 @@ import string
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
-from typing import TypeVar
 
 import pytest
 import trio
@@ -22,8 +21,6 @@ from tests.support.simulation.cluster import SimCluster, SimNode
 from tests.support.simulation.product_log import capture_product_log
 from tests.support.simulator.scheduler import run_simulated
 from tests.support.simulator.world import SimMachine, SimulatedWorld
-
-T = TypeVar("T")
 
 ALL_TO_ALL: dict[str, int | float] = {"ALL_TO_ALL_NODES_MAX": 1_000_000}
 
@@ -120,7 +117,7 @@ class LargeCluster:
         return {node: Rates(*(counter[node] / seconds for counter in counters)) for node in nodes}
 
 
-def run_large(
+def run_large[T](
     n_machines: int,
     nodes_per_machine: int,
     script: Callable[[LargeCluster], Awaitable[T]],

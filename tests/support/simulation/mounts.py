@@ -229,7 +229,7 @@ async def _create(
         try:
             directory = await kernel.look_up(1, folder)
             handle = await kernel.create(directory, path[-1])
-        except (FileExistsError, FileNotFoundError):  # The directory may not exist yet.
+        except FileExistsError, FileNotFoundError:  # The directory may not exist yet.
             await trio.sleep(rng.random() * 0.1)
             continue
         locks.take(path, who)
@@ -259,7 +259,7 @@ async def _use_tree(case: SimScenario, rng: random.Random, locks: NameHolders) -
         path = f"/{rng.choice(['m0', 'm1', 'all'])}/{rng.choice(NAMES)}"
         try:
             await tree.write(path, b"x", exclusive=True, timeout=60.0)
-        except (FileExistsError, FileNotFoundError):
+        except FileExistsError, FileNotFoundError:
             await trio.sleep(rng.random() * 0.2)
             continue
         locks.take(path, "a program")

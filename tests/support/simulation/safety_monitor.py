@@ -313,6 +313,6 @@ def read_safety_claim(who: str, node: StorageNode) -> SafetyClaim:
 def _may_go(check: Callable[[], None]) -> bool:
     try:
         check()
-    except (LastCopy, Unavailable):
+    except LastCopy, Unavailable:
         return False
     return True

@@ -18,7 +18,7 @@ from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
 from random import Random
-from typing import Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 
 import trio
 
@@ -29,7 +29,6 @@ from blockstore.runtime.interfaces import Clock, DiskFile, FileWrite, Range
 from tests.support.simulator.disk_content import PAGE_BYTES, SECTOR_BYTES, SimFileContent, get, put
 
 OnDone = Callable[[BlockStoreError | None], None]
-T = TypeVar("T")
 
 USUAL_LATENCY_SECONDS = (0.000_05, 0.000_5)
 
@@ -455,7 +454,7 @@ class SimDisk:
         else:
             job()()
 
-    async def offload(self, work: Callable[[], T]) -> T:
+    async def offload[T](self, work: Callable[[], T]) -> T:
         """Run `work` inline, because the simulation has no threads."""
         await trio.lowlevel.checkpoint()
         return work()

@@ -13,15 +13,13 @@ import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import outcome
 import trio
 import trio._core._run as trio_run  # private: trio has no public way to be deterministic
 
 from tests.support.simulator.event_queue import SimEventQueue
-
-T = TypeVar("T")
 
 _trio: Any = trio_run
 
@@ -97,7 +95,7 @@ def seeded_scheduling(seed: int) -> Generator[None]:
         rng.setstate(state)
 
 
-def run_simulated(seed: int, main: Callable[[], Awaitable[T]]) -> T:
+def run_simulated[T](seed: int, main: Callable[[], Awaitable[T]]) -> T:
     """Run `main` under trio and return its result. A seed gives the same execution in every process."""
     time = VirtualTime()
 

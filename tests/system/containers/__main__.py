@@ -1,4 +1,4 @@
-"""Test the container image with runc: `python3 -m tests.system.containers ARCHIVE`.
+"""Test the container image with runc: `python -m tests.system.containers ARCHIVE`.
 
 `make containers` runs this as root. Private namespaces tie all mounts, networks and processes to this
 process. Files and control groups are removed on exit, except after SIGKILL.
@@ -6,7 +6,6 @@ process. Files and control groups are removed on exit, except after SIGKILL.
 
 from __future__ import annotations
 
-import importlib.util
 import os
 import shutil
 import signal
@@ -25,8 +24,8 @@ PROGRAMS = {"runc": "runc", "umoci": "umoci", "skopeo": "skopeo", "iproute2": "i
 
 def main(archive: str) -> int:
     check_root_on_debian()
-    if not all(map(shutil.which, PROGRAMS.values())) or not importlib.util.find_spec("yaml"):
-        install(**PROGRAMS, python3_yaml="python3-yaml")  # no such program exists, so apt always runs
+    if not all(map(shutil.which, PROGRAMS.values())):
+        install(**PROGRAMS)
     for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT):
         signal.signal(number, stop)
     with tempfile.TemporaryDirectory(prefix="blockstore-containers-") as work:

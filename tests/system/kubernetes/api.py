@@ -7,7 +7,7 @@ import json
 import ssl
 from collections.abc import Callable
 from contextlib import closing
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.support import waiting
 
@@ -18,10 +18,8 @@ TOKEN = "test"
 WAIT_SECONDS = 300
 """The deadline of every command and wait. It is generous, because the machine may be under load."""
 
-T = TypeVar("T")
 
-
-def wait_until(probe: Callable[[], T], description: str) -> T:
+def wait_until[T](probe: Callable[[], T], description: str) -> T:
     """Poll slowly, to spare the API server. Return the first true value of `probe`."""
     return waiting.wait_until(probe, description, poll_seconds=0.5)
 

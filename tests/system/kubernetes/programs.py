@@ -5,7 +5,6 @@ Downloads are only unpacked. Installing Debian's containerd would start it as a 
 
 from __future__ import annotations
 
-import importlib.util
 import os
 import shutil
 import subprocess
@@ -32,8 +31,8 @@ CNI_PLUGINS = ["bridge", "host-local", "loopback"]
 
 def provide_programs() -> dict[str, Path]:
     """Return the path of each program by name. Programs on the PATH take precedence over downloads."""
-    if not (shutil.which("ip") and shutil.which("openssl") and importlib.util.find_spec("yaml")):
-        install(iproute2="ip", openssl="openssl", python3_yaml="python3-yaml")
+    if not (shutil.which("ip") and shutil.which("openssl")):
+        install(iproute2="ip", openssl="openssl")
     programs: dict[str, Path] = {}
     for package, names in CONDA_PACKAGES.items():
         programs |= _provide(names, os.environ["PATH"], ["bin"], package)

@@ -1,4 +1,4 @@
-"""pandas and numpy use our file objects, not local files of the same name. `make lowest` has pandas 2."""
+"""pandas and numpy use our file objects, not local files of the same name."""
 
 from __future__ import annotations
 

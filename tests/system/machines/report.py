@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from tests.support import waiting
 
@@ -12,14 +11,12 @@ PASSED, FAILED = "passed: ", "FAILED: "
 TIMEOUT_SECONDS = 180.0
 """Timeout for each command and event. On idle cores, none takes a tenth of it."""
 
-T = TypeVar("T")
-
 
 def passed(description: str, began: float) -> None:
     print(f"{PASSED}{description} [{time.monotonic() - began:.0f} s]")
 
 
-def wait_for(description: str, probe: Callable[[], T], transient: tuple[type[Exception], ...] = ()) -> T:
+def wait_for[T](description: str, probe: Callable[[], T], transient: tuple[type[Exception], ...] = ()) -> T:
     """Poll until the function returns a true value, and return it. The given error types are retried."""
 
     def attempt() -> T | Exception:

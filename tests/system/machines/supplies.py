@@ -15,7 +15,7 @@ from tests.support.paths import ROOT
 
 PREVIOUS_COMMIT = "f5adc197"
 BOOTABLE = "systemd,systemd-sysv,dbus,python3"
-"""Packages that any installed Debian adds to the minimal set. Our package must need no others."""
+"""Packages that any installed Debian adds to the minimal set. Our packages must need no others."""
 
 
 def gather(supplies: Path) -> None:
@@ -48,8 +48,8 @@ def make_root(folder: Path) -> None:
     (folder / "etc" / "machine-id").write_text("")  # each machine generates its own
 
 
-def build_package(folder: Path, source: Path = ROOT) -> None:
-    settings = (f"PIP={sys.executable} -m pip --quiet", "COMPRESSION=none")  # xz takes a minute
+def build_package(folder: Path, source: Path = ROOT, *settings: str) -> None:
+    settings = ("COMPRESSION=none", *settings)  # xz takes a minute
     run("env", *settings, source / "packaging" / "build-deb", folder)
 
 
@@ -58,7 +58,7 @@ def build_released_package(commit: str, folder: Path) -> None:
     with TemporaryDirectory() as source:
         run("git", "-C", ROOT, "archive", f"--output={source}/source.tar", commit)
         run("tar", "--extract", f"--file={source}/source.tar", f"--directory={source}")
-        build_package(folder, Path(source))
+        build_package(folder, Path(source), f"PIP={sys.executable} -m pip --quiet")
 
 
 def unpack_prometheus(folder: Path) -> None:

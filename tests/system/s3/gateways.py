@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Self
 
 from blockstore.daemon.local_cluster import LocalCluster, find_free_ports
-from tests.support.pidfd import pidfd_open, pidfd_send_signal
+from tests.support.system_calls import pidfd_open, pidfd_send_signal
 
 LIMIT_SECONDS = 240
 """Timeout for each wait. The machine may be very busy."""

@@ -1,7 +1,6 @@
-"""Applications under Debian's uWSGI, which forks its workers in C."""
+"""Applications under uWSGI, which forks its workers in C."""
 
 import http.client
-import shutil
 import socket
 import subprocess
 import sys
@@ -13,12 +12,6 @@ import pytest
 
 import blockstore
 from tests.support.waiting import LIMIT_SECONDS, wait_until
-
-PLUGIN = "python{}{}".format(*sys.version_info)
-pytestmark = pytest.mark.skipif(
-    not (shutil.which("uwsgi-core") and Path(f"/usr/lib/uwsgi/plugins/{PLUGIN}_plugin.so").exists()),
-    reason="it needs uwsgi-core, and uwsgi-plugin-python3 for this version of Python",
-)
 
 WORKERS = ("--master", "--processes", "4", "--enable-threads")
 
@@ -45,7 +38,7 @@ def serving(folder, opening, options, start="open_bucket()"):
     """Yield the server's process and port."""
     (folder / "app.py").write_text(APPLICATION.format(opening=opening, start=start))
     with socket.create_server(("127.0.0.1", 0)) as listener, (folder / "log").open("w") as log:
-        command = ["uwsgi-core", "--plugin", PLUGIN, "--virtualenv", sys.prefix, "--wsgi-file", "app.py"]
+        command = [Path(sys.executable).with_name("uwsgi"), "--wsgi-file", "app.py"]
         command += ["--http-socket", f"fd://{listener.fileno()}", "--need-app", "--die-on-term", *options]
         with subprocess.Popen(
             command, cwd=folder, stdin=subprocess.DEVNULL, stderr=log, pass_fds=[listener.fileno()]

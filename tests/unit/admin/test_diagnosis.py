@@ -24,7 +24,7 @@ from blockstore.codec.messages import Fact, Status, Vitals
 from blockstore.ids import GiB, KiB, MiB, NodeId
 from blockstore.runtime.disk.directory_lock import DirectoryLock
 
-GOOD = LocalMachine("Linux", (3, 11, 2), "CPython", "isa-l", 20_000, 4 * MiB)
+GOOD = LocalMachine("Linux", (3, 15, 1), "CPython", "isa-l", 20_000, 4 * MiB)
 
 
 def bad(findings: Iterable[DiagnosticFinding]) -> dict[str, str]:
@@ -40,7 +40,7 @@ def bad(findings: Iterable[DiagnosticFinding]) -> dict[str, str]:
     ("machine", "found"),
     [
         (GOOD, {}),
-        (replace(GOOD, python=(3, 10, 1)), {"python": "problem"}),
+        (replace(GOOD, python=(3, 14, 1)), {"python": "problem"}),
         (replace(GOOD, implementation="PyPy"), {"python": "advice"}),
         (replace(GOOD, system="Darwin"), {"python": "advice"}),
         (replace(GOOD, erasure_kernel="portable"), {"erasure": "advice"}),

@@ -24,7 +24,7 @@ from blockstore.codec.messages import Fact, Status, Vitals
 from blockstore.errors import NotFound
 from blockstore.ids import GiB, KiB, MiB, NodeId
 
-GOOD = LocalMachine("Linux", (3, 11, 0), "CPython", "isa-l", 16_384, 4 * MiB)
+GOOD = LocalMachine("Linux", (3, 15, 0), "CPython", "isa-l", 16_384, 4 * MiB)
 
 
 def of(findings: Iterable[DiagnosticFinding], check: str) -> DiagnosticFinding:
@@ -47,7 +47,7 @@ def test_the_worst_finding_decides() -> None:
 @pytest.mark.parametrize(
     ("check", "changes", "verdict", "says"),
     [
-        ("python", {}, "ok", "CPython 3.11.0 on Linux"),
+        ("python", {}, "ok", "CPython 3.15.0 on Linux"),
         ("python", {"python": (3, 10, 9)}, "problem", "CPython 3.10.9"),
         ("python", {"python": (4, 0, 0)}, "ok", "4.0.0"),
         ("descriptors", {}, "ok", "open files"),

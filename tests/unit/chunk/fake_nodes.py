@@ -12,7 +12,7 @@ import itertools
 from collections.abc import Coroutine, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -57,7 +57,6 @@ from blockstore.runtime.interfaces import (
 )
 from blockstore.runtime.trio_caller import TrioNotifier
 
-T = TypeVar("T")
 VOLUME = VolumeId(7)
 
 
@@ -280,7 +279,7 @@ class FakeFlight:
         self._coming.clear()
 
 
-def drive(coroutine: Coroutine[Any, Any, T]) -> T:
+def drive[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that never suspends, as the blocking client does."""
     try:
         coroutine.send(None)

@@ -152,12 +152,12 @@ class RaftNodeGroup:
         while True:
             try:
                 return await (await self.leader()).node.propose(command, trio.current_time() + 2)
-            except (NotLeader, QuorumLost, Unavailable):
+            except NotLeader, QuorumLost, Unavailable:
                 await trio.sleep(0.05)
 
 
 @asynccontextmanager
-async def group_of(n: int) -> AsyncGenerator[RaftNodeGroup, None]:
+async def group_of(n: int) -> AsyncGenerator[RaftNodeGroup]:
     """Node 1 begins alone; the others join as learners, and then become voters."""
     async with trio.open_nursery() as nursery:
         group = RaftNodeGroup(nursery)

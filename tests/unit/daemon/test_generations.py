@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 import trio
@@ -22,8 +21,6 @@ from blockstore.node.disk.formatting import format_disk
 from blockstore.node.disk.fragment_store import open_fragment_store
 from tests.support.simulator.disk import SimDisk
 
-T = TypeVar("T")
-
 
 def test_generation_is_updated_in_place_on_full_disk() -> None:
     disk = SimDisk(random.Random(1))
@@ -37,7 +34,7 @@ def test_generation_is_updated_in_place_on_full_disk() -> None:
 class SlowDisk(SimDisk):
     """A disk that yields to other tasks before each operation."""
 
-    async def offload(self, work: Callable[[], T]) -> T:
+    async def offload[T](self, work: Callable[[], T]) -> T:
         await trio.sleep(0.01)
         return await super().offload(work)
 

@@ -60,7 +60,7 @@ def test_full_run_continues_after_a_failure_and_records_its_result(tmp_path: Pat
     assert code == bool(failing)
     rules = dict(re.findall(r"^([\w-]+):(.*)", (ROOT / "Makefile").read_text(), re.MULTILINE))
     required = {*rules["test-all"].split(), *rules["test-system"].split()}
-    required |= {"newest-python", "test-newest-python", "endurance-short", "cost", *TIERS.values()}
+    required |= {"endurance-short", "cost", *TIERS.values()}
     assert required <= set(targets) <= set(rules)
     verdict, *steps = (tmp_path / "build" / "ci-full.txt").read_text().splitlines()
     assert verdict == f"c0ffee {'FAILED' if failing else 'passed'}"

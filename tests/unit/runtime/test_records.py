@@ -157,7 +157,6 @@ def interrupt(call, n_steps):
             raise KeyboardInterrupt
         return trace
 
-    sys._getframe().f_trace_opcodes = True  # Python 3.12 otherwise reports no bytecodes.
     sys.settrace(trace)
     try:
         call()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from fsspec.spec import AbstractFileSystem
 
@@ -21,8 +21,6 @@ from blockstore.gateway.fsspec.versions import as_versioned, refuse_s3_spelling,
 from blockstore.gateway.fsspec.volume_files import VolumeFiles, os_error
 from blockstore.models.bucket import check_volume_name
 from blockstore.models.object_history import VersionId
-
-T = TypeVar("T")
 
 
 class FileSystemBase(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no types
@@ -69,7 +67,7 @@ class FileSystemBase(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no
         assert self._opened is not None
         return BucketFiles(volume, bucket.at(snapshot) if at else bucket, self._opened.empty_directories)
 
-    def _run_on_volume(self, path: str, work: Callable[[VolumeFiles, str], T]) -> T:
+    def _run_on_volume[T](self, path: str, work: Callable[[VolumeFiles, str], T]) -> T:
         """Call `work` with the volume that contains `path` and the name within that volume."""
         volume, _, name = path.partition("/")
         cached = self._volumes.get(volume)
@@ -83,7 +81,7 @@ class FileSystemBase(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no
         files = self._volumes[volume] = self._find(volume)
         return work(files, name)
 
-    def _change(self, path: str, work: Callable[[VolumeFiles, str], T]) -> T:
+    def _change[T](self, path: str, work: Callable[[VolumeFiles, str], T]) -> T:
         """Call `work` on the volume of `path` in order to modify it. Raise EROFS for a snapshot."""
         refuse_version("changes", self.storage_options)
         if "@" in path.partition("/")[0]:
@@ -105,7 +103,7 @@ class FileSystemBase(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no
             version = self.storage_options.get("version_id")
         return version
 
-    def _run_on_versions(self, path: str, work: Callable[[BucketFiles, str], T]) -> T:
+    def _run_on_versions[T](self, path: str, work: Callable[[BucketFiles, str], T]) -> T:
         """Call `work` like `_run_on_volume`, but refuse a path that cannot have versions."""
         return self._run_on_volume(path, lambda files, name: work(as_versioned(files, path), name))
 

@@ -102,7 +102,7 @@ class FileCopyMethods(FileWriteMethods):
                 self._change(source, lambda files, source_name: files.copy(source_name, name))
             else:
                 self._copy_bytes(source, target, metadata)
-        except (FileNotFoundError, IsADirectoryError):
+        except FileNotFoundError, IsADirectoryError:
             if not self.isdir(source):
                 raise
             self._make_directory(target, exist_ok=True)

@@ -48,7 +48,7 @@ class FileListingMethods(FileSystemBase):
         """Return the fsspec type of `path`, or an empty string if it does not exist."""
         try:
             file_type: str = self.info(path, **options)["type"]
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return ""
         return file_type
 
@@ -62,7 +62,7 @@ class FileListingMethods(FileSystemBase):
         path = self._strip_protocol(path)
         try:
             return not path or bool(self._run_on_volume(path, lambda files, name: files.link_info(name)))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
 
     def isdir(self, path: str) -> bool:
@@ -99,7 +99,7 @@ class FileListingMethods(FileSystemBase):
             entries = self._run_on_volume(path, lambda files, name: files.list_recursively(name))
             if withdirs or not entries:
                 entries = [*entries, self.info(path)]
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             entries = []
         by_name = {entry["name"]: entry for entry in entries if withdirs or entry["type"] != "directory"}
         return {name: by_name[name] for name in sorted(by_name)} if detail else sorted(by_name)

@@ -162,7 +162,7 @@ class FileWriteMethods(FileOpenMethods):
             return True
         try:
             info = self.info(path)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
         return bool(info["type"] == "directory" and info.get("stored", True))
 

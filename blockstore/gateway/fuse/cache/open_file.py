@@ -16,7 +16,7 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import trio
 
@@ -43,8 +43,6 @@ from blockstore.trees.content.writing import (
 from blockstore.trees.context import ensure_upgraded
 from blockstore.trees.storage import LOOKUP_ATTEMPTS_MAX, check_size, fetch_values, is_stored_at
 
-NodeT = TypeVar("NodeT", bound=InodeHandle)
-
 APPENDED_BYTES_MAX = 4 * MiB
 """Limit on buffered appends. They are stored in one change, so that no record is split."""
 
@@ -68,7 +66,7 @@ class DeferredCreate(Protocol):
         ...
 
 
-class OpenFile(Generic[NodeT]):
+class OpenFile[NodeT: InodeHandle]:
     def __init__(self, access: TreeAccess, node: NodeT, inode: Inode, version: int) -> None:
         self._access, self._session, self.node = access, access.session, node
         self.n_open = 0
@@ -403,7 +401,7 @@ class OpenFile(Generic[NodeT]):
             put()
             try:
                 await self._store_changes()
-            except (NoSpace, PermissionDenied):
+            except NoSpace, PermissionDenied:
                 self._forget_changes()
                 await self.reload()  # a part may have been stored
                 raise

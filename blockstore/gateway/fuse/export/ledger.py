@@ -16,7 +16,6 @@ import sqlite3
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from blockstore.gateway.fuse.cache.nodes import SnapshotRoot
 from blockstore.gateway.fuse.export.node_ids import VirtualIdentity
@@ -50,7 +49,6 @@ _TRANSIENT_CODES = frozenset((
 ))  # fmt: skip
 """Errors that say nothing about the content of the database."""
 
-T = TypeVar("T")
 VirtualEntry = tuple[VirtualIdentity, bytes]
 """A virtual node's identity and the key of its inode."""
 
@@ -136,7 +134,7 @@ class Ledger:
             with suppress(sqlite3.Error):
                 database.close()
 
-    def _run(self, work: Callable[[sqlite3.Connection], T]) -> T | None:
+    def _run[T](self, work: Callable[[sqlite3.Connection], T]) -> T | None:
         """Run `work` in a transaction and return its result, or None if it failed."""
         for _ in range(2):
             try:

@@ -201,7 +201,7 @@ class AttributeHandlers:
                 await file.flush()
             except UNREACHABLE_ERRORS:
                 raise
-            except (OSError, BlockStoreError):
+            except OSError, BlockStoreError:
                 has_failed = True
         await state.access.batches.drain()
         inodes = tuple(file.node.ino for file in state.files if file.node.access is state.access)

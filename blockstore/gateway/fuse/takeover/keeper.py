@@ -180,7 +180,7 @@ def _wait_for(take_lock: Callable[[], None], timeout_seconds: float) -> bool:
     while True:
         try:
             take_lock()
-        except (BlockingIOError, StoreLocked):
+        except BlockingIOError, StoreLocked:
             if time.monotonic() >= deadline:
                 return False
             time.sleep(0.05)

@@ -290,7 +290,7 @@ async def _open_log(
     token, previous = read_token(file), list[TakeoverRecord]()
     try:
         previous = read_records(state_dir)
-    except (Corrupt, UnknownFormat):  # a power failure can damage the log of an earlier connection
+    except Corrupt, UnknownFormat:  # a power failure can damage the log of an earlier connection
         if token:
             raise
     recorded = next((record for record in previous if isinstance(record, ConnectionRecord)), None)

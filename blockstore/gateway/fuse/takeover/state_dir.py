@@ -13,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Generator, Iterable
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import cast
 
 from blockstore.codec.files.takeover_file import (
     RecordKey,
@@ -43,8 +43,6 @@ log = logging.getLogger("blockstore.fuse")
 LOG_NAME, REQUEST_NAME, SERVER_PID_NAME = "takeover.log", "takeover.request", "server.pid"
 GARBAGE_BYTES_MAX = 4 * MiB
 """The log is rewritten when it exceeds twice its size after the last rewrite by this much."""
-
-RecordT = TypeVar("RecordT", bound=TakeoverRecord)
 
 
 def unusable_state_dir(state_dir: Path, error: OSError) -> BlockStoreError:
@@ -131,10 +129,10 @@ class TakeoverLog:
             self._tables[type(record)][record.key] = record
         self._file = self._rewrite()
 
-    def find(self, record_type: type[RecordT], *key: int) -> RecordT | None:
+    def find[RecordT: TakeoverRecord](self, record_type: type[RecordT], *key: int) -> RecordT | None:
         return cast("RecordT | None", self._tables[record_type].get(key))
 
-    def find_all(self, record_type: type[RecordT]) -> list[RecordT]:
+    def find_all[RecordT: TakeoverRecord](self, record_type: type[RecordT]) -> list[RecordT]:
         """Return the records of one type, oldest first."""
         return cast("list[RecordT]", list(self._tables[record_type].values()))
 

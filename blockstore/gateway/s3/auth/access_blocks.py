@@ -52,7 +52,7 @@ async def get_block(call: S3Request, bucket: OpenBucket, access: PublicAccess) -
         )
     check_may_see(call, "GetPublicAccessBlock")
     values = msgspec.structs.astuple(decode_access_block(setting.value))
-    return document("PublicAccessBlockConfiguration", *map(leaf, _FLAGS, values))
+    return document("PublicAccessBlockConfiguration", *map(leaf, _FLAGS, values, strict=False))
 
 
 async def delete_block(call: S3Request, bucket: OpenBucket, access: PublicAccess) -> HttpResponse:

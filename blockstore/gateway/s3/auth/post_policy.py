@@ -71,7 +71,7 @@ def parse_post_policy(encoded: str) -> PostPolicy:
     try:
         text = base64.b64decode("".join(encoded.split()), validate=True).decode()
         root = json.loads(_STRING_OR_TRAILING_COMMA.sub(_standard_json, text), object_pairs_hook=_unique)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise _invalid("It must be UTF-8 JSON in base64, without repeated names.") from None
     match root:
         case {"expiration": str(expiration), "conditions": list(entries), **other} if not other:

@@ -259,7 +259,7 @@ def _version_4(
         )
         day, _, service, end = scope.split("/")
         _seconds_of(date)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         raise S3Error(
             code, "The credential, signed headers, signature or date is missing or malformed."
         ) from None
@@ -324,7 +324,7 @@ def _date_of_header(text: str) -> str:
     try:
         parsed = parsedate_tz(text)
         return "" if parsed is None else time.strftime(_DATE_FORM, time.gmtime(mktime_tz(parsed)))
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return ""
 
 

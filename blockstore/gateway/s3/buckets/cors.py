@@ -93,7 +93,7 @@ class BucketCors:
         try:
             bucket_name = parse_s3_request(request, self._domains).bucket
             return _VARY | await self._fetch_allowed(bucket_name, origin, method, ())
-        except (S3Error, BlockStoreError):
+        except S3Error, BlockStoreError:
             return _VARY
 
     async def _fetch_allowed(

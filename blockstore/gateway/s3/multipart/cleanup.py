@@ -49,7 +49,7 @@ async def delete_abandoned_uploads(
             n_cleared += await FileUploads(bucket.session, time.time).clear(ABANDONED_AFTER_SECONDS)
             if n_cleared:
                 log.info("abandoned_uploads_deleted bucket=%s n=%d", name, n_cleared)
-        except (NotFound, PermissionDenied):  # the bucket was deleted, or the gateway is read-only
+        except NotFound, PermissionDenied:  # the bucket was deleted, or the gateway is read-only
             continue
         except BlockStoreError as error:
             log.warning("upload_cleanup_failed bucket=%s why=%r", name, str(error))

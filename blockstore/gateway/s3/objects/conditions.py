@@ -152,7 +152,7 @@ def _parse_date(text: str) -> int | None:
     try:
         parsed = parsedate_tz(text)
         return None if parsed is None else mktime_tz(parsed)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 

@@ -205,7 +205,7 @@ async def _try_delete_unversioned(bucket: OpenBucket, deletions: Sequence[_Objec
         if not writes:
             return True
         written = await session.request(WriteMany(tuple(writes.values())), None)
-    except (PreconditionFailed, NotFound):  # If the bucket is gone, the next attempt reports that.
+    except PreconditionFailed, NotFound:  # If the bucket is gone, the next attempt reports that.
         return False
     if written.versioning:  # It was enabled a moment ago, so the write has added markers. Take them back.
         await delete_versions(session, [(key, written.sequence) for key in writes], None)

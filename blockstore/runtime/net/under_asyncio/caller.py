@@ -12,13 +12,12 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from types import TracebackType
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from blockstore.errors import BlockStoreError, InvalidRequest
 from blockstore.runtime.deadlines import Attempt, CallDeadline
 from blockstore.runtime.interfaces import Address, Buffer, Message, OnResponse, RpcResponse
 
-T = TypeVar("T")
 Outcome = RpcResponse | BlockStoreError
 
 
@@ -104,7 +103,7 @@ class AsyncioCaller:
             )
         self._send(address, message, payload, deadline, on_answer)
 
-    async def wait(self, future: asyncio.Future[T]) -> T:
+    async def wait[T](self, future: asyncio.Future[T]) -> T:
         """Await `future`, honoring the current task's cancellation shield if it has one."""
         if self._shields:
             undoing = self._shields.get(asyncio.current_task())
@@ -147,7 +146,7 @@ class _Shield:
             raise self._cancelled  # the same object, because anyio recognizes its own by the message
         return isinstance(error, _ShieldTimeout)
 
-    async def wait(self, future: asyncio.Future[T]) -> T:
+    async def wait[T](self, future: asyncio.Future[T]) -> T:
         """Await `future` until the shield's deadline, deferring any cancellation."""
         while not future.done():
             remaining = self._deadline - asyncio.get_running_loop().time()

@@ -12,14 +12,13 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from blockstore.errors import BlockStoreError, Corrupt, DiskFailed, NoSpace, NotFound
 from blockstore.ids import GiB, MiB
 from blockstore.runtime.interfaces import DiskFile, FileWrite
 from tests.support.simulation.schedules import Event
 
-T = TypeVar("T")
 OnDone = Callable[[BlockStoreError | None], None]
 SECTOR_BYTES = 512
 FULL_BYTES = 40 * MiB
@@ -165,7 +164,7 @@ class ModelDisk:
     def submit_metadata_job(self, job: Callable[[], Callable[[], None]]) -> None:
         job()()
 
-    async def offload(self, work: Callable[[], T]) -> T:
+    async def offload[T](self, work: Callable[[], T]) -> T:
         return work()
 
     def free_bytes(self) -> int:

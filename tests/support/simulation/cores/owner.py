@@ -10,7 +10,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
@@ -62,7 +62,6 @@ from tests.support.simulation.cores.tasks import SimPromise, SimTask
 if TYPE_CHECKING:
     from tests.support.simulation.cores.node import CoreNode
 
-T = TypeVar("T")
 
 LATE_SWEEP_SECONDS = 0.05
 WAITING_MAX = 2_000
@@ -380,7 +379,7 @@ class OwnerRun:
         self.node.world.witness.n_blocks_fetched += len(missing.ranges)
         return await fetch_blocks(self.reader, missing.ranges, self.node.now() + OPERATION_SECONDS)
 
-    async def with_blocks(self, work: Callable[[], T]) -> T:
+    async def with_blocks[T](self, work: Callable[[], T]) -> T:
         held: HeldBlocks = {}
         while True:
             try:

@@ -7,11 +7,8 @@ import time
 import traceback
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
 
 from tests.support.spread import spread
-
-R = TypeVar("R")
 
 PART_SEEDS = 20
 """Seeds per process: a few seconds of work, for load balance.
@@ -23,7 +20,7 @@ FAILURES_SHOWN_MAX = 20
 
 
 @dataclass
-class SeedBatchOutcome(Generic[R]):
+class SeedBatchOutcome[R]:
     reports: list[R] = field(default_factory=list[R])
     failures: list[tuple[int, str]] = field(default_factory=list[tuple[int, str]])
 
@@ -32,7 +29,7 @@ class SeedBatchOutcome(Generic[R]):
         self.failures += other.failures
 
 
-def run_seeds(
+def run_seeds[R](
     run: Callable[[int], R], seeds: Iterable[int], processes: int | None = None, until: float | None = None
 ) -> SeedBatchOutcome[R]:
     """Call the module-level function `run` for each seed. No seed starts after the Unix time `until`."""
@@ -44,11 +41,11 @@ def run_seeds(
     return outcome
 
 
-def _run_part(part: tuple[Callable[[int], R], list[int], float | None]) -> SeedBatchOutcome[R]:
+def _run_part[R](part: tuple[Callable[[int], R], list[int], float | None]) -> SeedBatchOutcome[R]:
     return run_here(*part)
 
 
-def run_here(
+def run_here[R](
     run: Callable[[int], R], seeds: Iterable[int], until: float | None = None
 ) -> SeedBatchOutcome[R]:
     outcome = SeedBatchOutcome[R]()
@@ -64,7 +61,7 @@ def run_here(
     return outcome
 
 
-def format_failures(outcome: SeedBatchOutcome[R], option: str) -> str:
+def format_failures[R](outcome: SeedBatchOutcome[R], option: str) -> str:
     """Format the failures, each with a replay command that ends in `option`."""
     return "\n".join(
         f"seed {seed}: {why}\n  replay: python -m tests.search.cores {seed}{option}"

@@ -6,14 +6,12 @@ Resolving a `SimPromise` resumes its task within the same step. Ending a task ru
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from tests.support.simulation.schedules import EventSchedule
 
-T = TypeVar("T")
 
-
-class SimPromise(Generic[T]):
+class SimPromise[T]:
     """A future with a single waiter: one task or the `then` callback."""
 
     __slots__ = ("error", "is_done", "then", "value")

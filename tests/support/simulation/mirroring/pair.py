@@ -104,7 +104,7 @@ class SimPair:
         is_successful = False
         try:
             is_successful = await process.run(operation)
-        except* (Corrupt, ProtocolViolation):
+        except* Corrupt, ProtocolViolation:
             raise
         except* BlockStoreError as errors:
             self.last_error = errors

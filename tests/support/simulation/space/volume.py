@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -23,8 +23,6 @@ from tests.support.simulation.monitor import ClusterMonitor
 from tests.support.simulation.space.oracle import SpaceOracle
 from tests.support.simulation.space.plan import SpacePlan, VolumePlan
 from tests.support.simulation.space.scale import SNAPSHOT_BYTES
-
-T = TypeVar("T")
 
 FROZEN_SHARE_MIN = 2 / 128
 """The part of the capacity that a clone may always freeze, in garbage and in open chunks."""
@@ -90,7 +88,7 @@ class SpaceClients:
         self.counts["writes"] += 1
         self.counts["writes under the invariant"] += self.oracle.applies_since(began)
 
-    async def insist(self, description: str, operation: Callable[[], Awaitable[T]]) -> T:
+    async def insist[T](self, description: str, operation: Callable[[], Awaitable[T]]) -> T:
         """Repeat an idempotent operation until it succeeds."""
         while True:
             with self.attempt(description):
