@@ -18,7 +18,13 @@ from blockstore.chunk.node_table import NodeTable
 from blockstore.chunk.reader import ExtentRead, Member, MemberRead, SortMembers
 from blockstore.chunk.stragglers import StragglerRule, Transfer
 from blockstore.codec.messages import FragmentData, FragmentRange, ReadFragments
-from blockstore.config import APPEND_BYTES_MAX, ATTEMPT_SECONDS, BULK_BYTES_MIN, STALL_SECONDS_MAX
+from blockstore.config import (
+    APPEND_BYTES_MAX,
+    ATTEMPT_SECONDS,
+    BULK_BYTES_MIN,
+    DISK_QUEUED_READS_MAX,
+    STALL_SECONDS_MAX,
+)
 from blockstore.errors import BlockStoreError, DeadlineExceeded, ProtocolViolation, Unavailable
 from blockstore.ids import DiskId, MiB
 from blockstore.placement.homes import region_of
@@ -32,6 +38,9 @@ RANGES_PER_MESSAGE_MAX = 1_024
 
 IN_FLIGHT_BYTES_PER_NODE_MAX = 16 * MiB
 """The limit on one read's outstanding bytes per node, equal to a server's send buffer per connection."""
+
+RANGE_BYTES_MIN = IN_FLIGHT_BYTES_PER_NODE_MAX // DISK_QUEUED_READS_MAX
+"""What a small range counts for in that limit, so that one read alone cannot overflow a disk's queue."""
 
 RECHECK_SECONDS = 0.1
 
@@ -51,12 +60,13 @@ def split_into_messages(sizes: Sequence[int]) -> Iterator[tuple[int, int]]:
 class _ReadBatch:
     """A read message that is queued or in flight."""
 
-    __slots__ = ("address", "hedge_at", "is_late", "member_reads", "n_bytes", "sent", "transfer")
+    __slots__ = ("address", "hedge_at", "is_late", "member_reads", "n_bytes", "sent", "transfer", "weight")
 
     transfer: Transfer  # set when it is sent
 
     def __init__(self, address: Address, member_reads: list[MemberRead], n_bytes: int) -> None:
         self.address, self.member_reads, self.n_bytes = address, member_reads, n_bytes
+        self.weight = max(n_bytes, len(member_reads) * RANGE_BYTES_MIN)
         self.sent = 0.0
         self.hedge_at = 0.0
         self.is_late = False
@@ -196,7 +206,7 @@ class HedgedRead:
         queued = self._queued.get(address)
         in_flight_bytes = self._in_flight_bytes.get(address, 0)
         while queued and (
-            not in_flight_bytes or in_flight_bytes + queued[0].n_bytes <= IN_FLIGHT_BYTES_PER_NODE_MAX
+            not in_flight_bytes or in_flight_bytes + queued[0].weight <= IN_FLIGHT_BYTES_PER_NODE_MAX
         ):
             batch = queued.popleft()
             if batch.is_late and all(
@@ -204,7 +214,7 @@ class HedgedRead:
             ):
                 self._note_load(batch, -1)
                 continue
-            in_flight_bytes += batch.n_bytes
+            in_flight_bytes += batch.weight
             batch.sent = self._now
             batch.hedge_at = self._now + self._hedge.delay(batch.n_bytes)
             seconds = STALL_SECONDS_MAX if self._is_bulk else self._hedge.timeout.seconds
@@ -258,7 +268,7 @@ class HedgedRead:
         """Pass a batch's outcome to its reads and send further requests for incomplete ones."""
         assert isinstance(batch, _ReadBatch)
         del self._in_flight[batch]
-        self._in_flight_bytes[batch.address] -= batch.n_bytes
+        self._in_flight_bytes[batch.address] -= batch.weight
         self._note_load(batch, -1)
         pending = [member_read.read for member_read in batch.member_reads if member_read.read.result is None]
         if isinstance(outcome, RpcResponse):

@@ -7,7 +7,8 @@ import random
 import pytest
 
 import blockstore
-from blockstore import portability
+from blockstore import config, portability
+from blockstore.chunk import striping
 from blockstore.ids import KiB, MiB
 
 
@@ -36,3 +37,14 @@ def test_the_c_library_reads_cached_data_if_python_cannot(tmp_path, monkeypatch)
     with pytest.raises(OSError, match=os.strerror(errno.EBADF)):
         portability.read_cached(-1, into, 0)
     del into[:]  # This would fail if the buffer were still exported.
+
+
+def test_a_read_of_more_uncached_ranges_than_a_disk_queues_succeeds(tmp_path, monkeypatch):
+    monkeypatch.delattr(os, "RWF_NOWAIT", raising=False)
+    monkeypatch.setattr(portability, "_preadv2", None)
+    monkeypatch.setattr(striping, "APPEND_BYTES_MAX", 200)
+    value = random.Random(1).randbytes(200 * 3 * config.DISK_QUEUED_READS_MAX)
+    with blockstore.open(tmp_path / "store") as store:
+        store.create_bucket("data").put("many extents", value)
+    with blockstore.open(tmp_path / "store") as store:
+        assert store.bucket("data").get("many extents", timeout=20) == value

@@ -119,7 +119,7 @@ def test_copy_with_checksum_rewrites_unreadable_objects(
     source.mkdir()
     for name, value in content.items():
         (source / name).write_bytes(value)
-    command("cp", "-r", source, "a:")
+        command("cp", "-r", source, "a:")  # Values of one append can share a checksum.
     assert bucket.get("cached") == content["cached"]
     before = {name: bucket.stat(name).etag for name in content}
     damage(content["cached"], content["large"][-KiB:])

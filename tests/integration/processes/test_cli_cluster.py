@@ -169,8 +169,9 @@ def test_scraped_metrics_match_documentation(command: CommandRunner) -> None:
         return documented - scraped
 
     wait_for(find_missing, lambda missing: not missing)  # Some metrics need a leader or a serving owner.
-    with pytest.raises(HTTPError, match="404"):
+    with pytest.raises(HTTPError, match="404") as refusal:
         urlopen(f"http://{nodes[0]['metrics']}/")
+    refusal.value.close()
     with urlopen(Request(f"http://{nodes[0]['metrics']}/healthz", method="HEAD")) as response:
         assert (response.status, response.read()) == (200, b"")
     command("bucket", "delete", "once2", "--yes")

@@ -13,6 +13,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import NamedTuple
+from urllib.error import HTTPError
 
 import pytest
 
@@ -130,5 +131,8 @@ def try_create_bucket(folder: str) -> bool:
     try:
         with urllib.request.urlopen(urllib.request.Request(folder, method="POST"), timeout=2) as response:
             return bool(response.status < 300)
+    except HTTPError as error:
+        error.close()
+        return False
     except OSError:
         return False

@@ -14,6 +14,7 @@ import urllib.request
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import NamedTuple
+from urllib.error import HTTPError
 
 import pytest
 
@@ -77,6 +78,9 @@ def minio(tmp_path_factory) -> Iterator[S3Account]:
         assert server.poll() is None, (folder / "log").read_text()[-2000:]
         try:
             urllib.request.urlopen(f"http://127.0.0.1:{account.port}/minio/health/cluster", timeout=5).close()
+        except HTTPError as error:
+            error.close()
+            return False
         except OSError:
             return False
         return True
