@@ -1,8 +1,9 @@
 # Targets install what they need, so `make demo` and `make test` work in a fresh clone with Python 3.15 or newer.
 # Without such a Python, they install one with micromamba.
 
+# Use the interpreter's real path, because tests that switch users cannot follow a link in a private directory.
 PYTHON ?= $(shell for python in python3.15 python3; do \
-  $$python -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null && echo $$python && exit; \
+  $$python -c 'import os, sys; assert sys.version_info >= (3, 15); print(os.path.realpath(sys.executable))' 2>/dev/null && exit; \
   done; echo .venv-python/bin/python3)
 VENV := .venv
 BIN := $(VENV)/bin

@@ -17,6 +17,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable
+from importlib import import_module
 from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any
@@ -40,6 +41,7 @@ class SteppedClock:
         for name in ("monotonic", "perf_counter", "clock_gettime"):
             setattr(time, name, self._read)
         vars(time).update(time=lambda: self.now + self._wall_offset, sleep=self.wait)
+        import_module("selectors")  # Its callers wait for real processes, so it keeps the real epoll.
         vars(select).update(epoll=lambda: _SteppedEpoll(self))
 
     def _read(self, *_: object) -> float:

@@ -127,6 +127,7 @@ def audit(event, arguments):
 
 def emulate_macos():
     socket.TCP_KEEPALIVE = socket.TCP_KEEPIDLE
+    vars(os).setdefault("pidfd_open", partial(LIBC.syscall, 434))  # for trio, which still sees Linux
     for module, names in MISSING_ON_MACOS.items():
         for name in names.split():
             vars(module).pop(name, None)
