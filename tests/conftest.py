@@ -26,7 +26,7 @@ from tests.support.mounts.namespace import enter_mount_namespace
 from tests.support.network_namespace import enter_network_namespace
 from tests.support.paths import ROOT
 from tests.support.seeds import SEED_VARIABLE
-from tests.support.tiers import TIERS, find_tier, is_embedded_variant, list_paths
+from tests.support.tiers import TIERS, find_tier, list_paths
 from tests.support.watchdog import Watchdog
 
 N_WORKERS_MAX = 8
@@ -51,7 +51,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="append",
         help="run only this tier, from the given paths or from all; may be repeated",
     )
-    parser.addoption("--embedded-only", action="store_true", help="omit the async and cluster API variants")
     parser.addoption(
         "--evidence",
         type=Path,
@@ -162,12 +161,10 @@ def _take_own_ports() -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    tiers, is_embedded_only = config.getoption("--tier"), config.getoption("--embedded-only")
+    tiers = config.getoption("--tier")
     selected, others = [], []
     for item in items:
-        is_selected = (not tiers or find_tier(item) in tiers) and (
-            not is_embedded_only or is_embedded_variant(item)
-        )
+        is_selected = not tiers or find_tier(item) in tiers
         (selected if is_selected else others).append(item)
     config.hook.pytest_deselected(items=others)
     items[:] = selected

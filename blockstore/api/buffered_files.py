@@ -124,11 +124,6 @@ def close_files(bridge: Bridge) -> None:
                 stack.callback(_close_all_layers, file)
 
 
-def report_lost_data(name: str, error: Exception) -> None:
-    """Log a failed write at exit, when no caller is left to receive the error."""
-    log.error("File %r was still open at exit, and its last data may not be stored: %s", name, error)
-
-
 def _close_all_layers(file: _OpenFile) -> None:
     file.forget_if_closed()
     if file in _files:
@@ -146,8 +141,9 @@ def _flush_files() -> None:
         try:
             if file.is_open:
                 file.find_outermost().flush()
-        except Exception as error:
-            report_lost_data(file.buffer.name, error)
+        except Exception as error:  # No caller is left to receive it.
+            name = file.buffer.name
+            log.error("File %r was still open at exit, and its last data may not be stored: %s", name, error)
 
 
 def _find_files() -> list[_OpenFile]:

@@ -5,17 +5,14 @@ from __future__ import annotations
 import errno
 import io
 import os
-import sys
 from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol
 
 from blockstore.api import file_tree as async_tree
-from blockstore.api.buffered_files import report_lost_data
 from blockstore.arguments.buffers import view_data
 from blockstore.models.tree import FILE_BYTES_MAX, AnyPath, path_text
 from blockstore.models.tree_rules import refuse
-from blockstore.runtime.machine.process_id import process_id
 from blockstore.runtime.machine.reentrancy import run_call, try_defer_close
 from blockstore.trees.client_state import TreeClientState
 from blockstore.trees.content.writing import FileWriteCache
@@ -38,7 +35,6 @@ class TreeIO(io.RawIOBase):
         self._tree, self.name, self._flags = tree, path_text(path), flags
         self._home, self._ino, self._data, self._at = file._home, file._ino, 0, 0
         self._known = deque[FileWriteCache](maxlen=1)
-        self._opener, self._is_loss_reported = process_id(), False
 
     def _run[T](self, work: Callable[[TreeFile], Coroutine[Any, Any, T]]) -> T:
         """Run `work` on an async file that is recreated for the current thread and process."""
@@ -83,17 +79,11 @@ class TreeIO(io.RawIOBase):
         if not self.writable():
             raise io.UnsupportedOperation("not writable")
         view = view_data(data).cast("B")
-        try:
-            if self._flags & os.O_APPEND:
-                self._at = self._run(lambda file: file.append(view))
-            elif view:
-                self._run(lambda file: file.write(self._at, view))
-                self._at += len(view)
-        except Exception as error:
-            if sys.is_finalizing() and self._opener == process_id() and not self._is_loss_reported:
-                self._is_loss_reported = True
-                report_lost_data(self.name, error)  # A file's finalizer hides errors.
-            raise
+        if self._flags & os.O_APPEND:
+            self._at = self._run(lambda file: file.append(view))
+        elif view:
+            self._run(lambda file: file.write(self._at, view))
+            self._at += len(view)
         return len(view)
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:

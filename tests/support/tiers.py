@@ -30,7 +30,6 @@ GATE_PATHS = (
 )
 """What the gate runs besides the named tests."""
 
-EMBEDDED_VARIANTS = ("blocking", "blocking embedded")
 """The parameters of the fixture `store_variant` for the blocking API on an embedded store."""
 
 SERVER_FIXTURES = ("remote", "vault")
@@ -63,11 +62,6 @@ def find_tier(item: pytest.Item) -> str:
     if folder in ("api", "integration"):
         return "integration" if read_named_tests().isdisjoint(names) else "gate"
     return "fast" if folder in ("unit", "smoke") else folder
-
-
-def is_embedded_variant(item: pytest.Item) -> bool:
-    """Return False for the cases of a test that use an async API or a cluster."""
-    return _find_parameter(item, "store_variant") in (None, *EMBEDDED_VARIANTS)
 
 
 def list_paths(tier: str) -> list[str]:

@@ -45,6 +45,9 @@ def resolver(monkeypatch: pytest.MonkeyPatch) -> Generator[None]:
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
     yield
     is_over.set()
+    for thread in threading.enumerate():
+        if thread.name == "name query":  # The next test would otherwise share its result.
+            thread.join(LIMIT_SECONDS)
 
 
 @pytest.fixture(params=CALLERS)
