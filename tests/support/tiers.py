@@ -30,8 +30,6 @@ GATE_PATHS = (
 )
 """What the gate runs besides the named tests."""
 
-"""The parameters of the fixture `store_variant` for the blocking API on an embedded store."""
-
 SERVER_FIXTURES = ("remote", "vault")
 """The fixtures of `backup/server_buckets.py`, whose parameter names an S3 server."""
 

@@ -23,7 +23,7 @@ def refuse_interrupted_upload() -> None:
     for frame, _ in traceback.walk_stack(inspect.currentframe()):
         if frame.f_code.co_qualname == "LocalTempFile.commit":
             cached_file = frame.f_locals["self"]
-        elif cached_file is not None and frame.f_code.co_name == "__exit__":
+        elif cached_file is not None and _ends_block_of_program(frame):
             if not _receives_exception(frame):
                 return  # A complete `with` block, inside the handler of an older exception.
             break
@@ -31,6 +31,12 @@ def refuse_interrupted_upload() -> None:
         return
     cached_file.discard()  # Otherwise the cache would serve the partial data.
     raise_interruption(error, cached_file.path, "To write it inside an `except` block, use `with`.")
+
+
+def _ends_block_of_program(frame: FrameType) -> bool:
+    """Return True for an `__exit__`, except that of the `ExitStack` with which fsspec closes its layers."""
+    caller = frame.f_back.f_code.co_qualname if frame.f_back else ""
+    return frame.f_code.co_name == "__exit__" and caller != "OpenFile.close"
 
 
 def _receives_exception(frame: FrameType) -> bool:

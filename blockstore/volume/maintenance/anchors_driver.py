@@ -29,14 +29,14 @@ from blockstore.ids import ChunkId, VolumeId
 from blockstore.placement.reclaim_timers import TIMERS
 from blockstore.runtime.loop.slices import for_each_slice, run_sliced
 from blockstore.volume.journal.owner_context import OwnerContext
-from blockstore.volume.maintenance.anchors import (
+from blockstore.volume.maintenance.census_driver import REST_FACTOR, SURVEY_POLL_SECONDS, is_worth_a_scan
+lazy from blockstore.volume.maintenance.anchors import (
     ASKED_CHUNKS_MAX,
     CloneTally,
     find_candidates,
     plan_evacuations,
 )
-from blockstore.volume.maintenance.census_driver import REST_FACTOR, SURVEY_POLL_SECONDS, is_worth_a_scan
-from blockstore.volume.maintenance.owner_calls import call_owner
+lazy from blockstore.volume.maintenance.owner_calls import call_owner
 
 log = logging.getLogger("blockstore.volume")
 

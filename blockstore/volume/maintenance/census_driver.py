@@ -26,9 +26,9 @@ from blockstore.volume.chunks.victims import GAIN_SHARE_MIN
 from blockstore.volume.journal.block_fetcher import with_blocks
 from blockstore.volume.journal.owner_context import OwnerContext
 from blockstore.volume.lsm.compaction import SMALL_KEYS
-from blockstore.volume.maintenance.census import COUNTED_CHUNK_BYTES, LOAD_MAX, SLOT_BYTES, ExtentCensus
 from blockstore.volume.maintenance.packing import GAIN_BYTES_MIN
 from blockstore.volume.maintenance.packing_driver import KEYS_PER_REQUEST
+lazy from blockstore.volume.maintenance.census import COUNTED_CHUNK_BYTES, LOAD_MAX, SLOT_BYTES, ExtentCensus
 
 log = logging.getLogger("blockstore.volume")
 

@@ -33,10 +33,10 @@ from blockstore.ids import ChunkId, RequestId, VolumeId
 from blockstore.placement.reclaim_timers import TIMERS
 from blockstore.volume.journal.checkpoint_driver import Checkpointer
 from blockstore.volume.journal.owner_context import OwnerContext
-from blockstore.volume.maintenance.anchors import ASKED_CHUNKS_MAX
 from blockstore.volume.maintenance.census_driver import SURVEY_POLL_SECONDS, CensusTaker, is_worth_a_scan
-from blockstore.volume.maintenance.owner_calls import call_owner
 from blockstore.volume.maintenance.spans_driver import OwnerSpanMerger
+lazy from blockstore.volume.maintenance.anchors import ASKED_CHUNKS_MAX
+lazy from blockstore.volume.maintenance.owner_calls import call_owner
 
 log = logging.getLogger("blockstore.volume")
 

@@ -24,8 +24,8 @@ from blockstore.volume.chunks.victims import GAIN_SHARE_MIN
 from blockstore.volume.journal.block_fetcher import with_blocks
 from blockstore.volume.journal.checkpoint_driver import Checkpointer
 from blockstore.volume.journal.owner_context import OwnerContext
-from blockstore.volume.maintenance.index_survey import IndexSurvey
 from blockstore.volume.maintenance.packing_driver import KEYS_PER_REQUEST
+lazy from blockstore.volume.maintenance.index_survey import IndexSurvey
 
 log = logging.getLogger("blockstore.volume")
 

@@ -36,8 +36,8 @@ from blockstore.volume.maintenance.packing import (
     plan_stripes,
     records_of,
 )
-from blockstore.volume.maintenance.reference_groups import ReferenceGroups
 from blockstore.volume.memory.chunk_keys import ChunkKeyCollector
+lazy from blockstore.volume.maintenance.reference_groups import ReferenceGroups
 
 log = logging.getLogger("blockstore.volume")
 

@@ -43,12 +43,12 @@ from blockstore.volume.lsm.block_cache import HeldBlocks
 from blockstore.volume.lsm.sorted_run import BlocksMissing
 from blockstore.volume.maintenance.repair import RepairDriver
 from blockstore.volume.maintenance.usage import UsageService
-from blockstore.volume.serving.history import key_history, list_changes
 from blockstore.volume.serving.listing import list_keys, read_versions
 from blockstore.volume.serving.lookups import LookupHandler
 from blockstore.volume.serving.owner_lease import OwnerLease
 from blockstore.volume.serving.published import at_published, reads_first_copy
 from blockstore.volume.serving.watch_driver import WatchDriver
+lazy from blockstore.volume.serving.history import key_history, list_changes
 
 ReadOp = (
     Lookup

@@ -6,10 +6,12 @@ defaults, until the seed ends.
 
 from __future__ import annotations
 
+import pkgutil
 import random
 import sys
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
+from importlib import import_module
 from typing import Any
 
 from blockstore.ids import KiB, MiB
@@ -154,6 +156,11 @@ def _made_to_fit(drawn: dict[str, int | float]) -> dict[str, int | float]:
     cap("JOURNAL_BATCH_BYTES_MAX", MiB, append // 8)
     cap("INLINE_BYTES_MAX", 128 * KiB, append // 8)
     return drawn
+
+
+# A module that is first imported during a scenario would keep that scenario's settings.
+for found in pkgutil.walk_packages(import_module("blockstore.volume").__path__, "blockstore.volume."):
+    import_module(found.name)
 
 
 @contextmanager
