@@ -20,6 +20,13 @@ from tests.support.paths import ROOT
 COMMIT = "7dafc12"
 RELEASE_CACHE = ROOT / ".venv" / "releases"
 RELEASED_PYTHON = ROOT / ".venv-released" / "bin" / "python"
+_REPLACE_PYTHON = """
+command=("${@:2}")
+for index in "${!command[@]}"; do
+  [ "${command[index]}" != "$0" ] || { command[index]=$1; exec "${command[@]}"; }
+done
+echo "The command does not run $0." >&2; exit 64
+"""
 
 CURRENT_SOURCE = ("env", "PYTHONSAFEPATH=1")
 """Command prefix that runs the current source, regardless of the working directory."""
@@ -28,8 +35,7 @@ CURRENT_SOURCE = ("env", "PYTHONSAFEPATH=1")
 def released(commit: str = COMMIT) -> tuple[str, ...]:
     """Return the prefix that makes a command of this Python run `commit`, on `RELEASED_PYTHON`."""
     assert RELEASED_PYTHON.exists(), "Earlier releases need their Python: `make .venv-released/installed`."
-    replace_python = '[ "$2" -ef "$1" ] || { echo "$2 is not $1." >&2; exit 64; }; shift 2; exec "$0" "$@"'
-    return (*source_of(commit), "sh", "-c", replace_python, str(RELEASED_PYTHON), sys.executable)
+    return (*source_of(commit), "bash", "-c", _REPLACE_PYTHON, sys.executable, str(RELEASED_PYTHON))
 
 
 def source_of(commit: str) -> tuple[str, ...]:
