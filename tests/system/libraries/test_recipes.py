@@ -23,6 +23,11 @@ def test_polars_scans_the_tables_that_it_wrote(fs, folder):
     assert recipe("scan_tables")(fs, folder).filter(is_cat).sort("n").collect().equals(frame.filter(is_cat))
 
 
+def import_recipe(_worker):
+    """Do what a worker does when it imports the program's main module."""
+    recipe("read_shards")
+
+
 @pytest.mark.filterwarnings("ignore:This DataLoader will create")
 def test_webdataset_workers_read_every_sample_once(fs, folder, location, monkeypatch):
     monkeypatch.setenv("BLOCKSTORE", location)
@@ -30,6 +35,13 @@ def test_webdataset_workers_read_every_sample_once(fs, folder, location, monkeyp
     for index in range(4):
         recipe("write_shard")(fs, f"{folder}/{index}.tar", samples[index::4])
     dataset = recipe("read_shards")(f"blockstore://{folder}/{{0..3}}.tar")
-    loader = torch.utils.data.DataLoader(dataset, batch_size=None, num_workers=2, collate_fn=dict)
+    loader = torch.utils.data.DataLoader(
+        dataset,
+        batch_size=None,
+        num_workers=2,
+        collate_fn=dict,
+        worker_init_fn=import_recipe,
+        multiprocessing_context="spawn",
+    )
     seen = sorted((sample["__key__"], sample["bin"]) for sample in loader)
     assert seen == [(sample["__key__"], sample["bin"]) for sample in samples]

@@ -112,7 +112,7 @@ def test_training_guide_examples_run(tmp_path, monkeypatch, capsys):
         photos.put("dogs/1.jpg", b".")
     for _, text in BLOCK.findall((ROOT / "docs/guides/training.md").read_text()):
         if "\ndef " not in text:  # test_frameworks.py and test_recipes.py run these.
-            exec(text, {})
+            exec(text, {"__name__": "__main__"})
     assert capsys.readouterr().out == "cats/1.jpg 3\n" * 3
 
 
