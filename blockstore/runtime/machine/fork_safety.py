@@ -59,7 +59,7 @@ def close_inherited() -> None:
 
 
 def _close_in_child() -> None:
-    with suppress(RuntimeError):  # uWSGI's --py-call-osafterfork runs only the hooks of the child.
+    with suppress(RuntimeError):  # The hooks may have been registered after the fork had begun.
         _allow_forks()
     close_inherited()
 

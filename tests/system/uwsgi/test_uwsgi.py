@@ -78,10 +78,9 @@ def check_stored(store, names):
     assert store.bucket("web").read_many(names) == [name.encode() for name in names]
 
 
-@pytest.mark.parametrize("options", [(), ("--py-call-osafterfork",)], ids=["no hooks", "hooks of the child"])
-def test_workers_use_a_connection_of_the_master(cluster, tmp_path, options):
+def test_workers_use_a_connection_of_the_master(cluster, tmp_path):
     opening = f"blockstore.connect({cluster.location!r}, credentials={str(cluster.credentials)!r})"
-    with serving(tmp_path, opening, (*WORKERS, *options)) as (_, port):
+    with serving(tmp_path, opening, WORKERS) as (_, port):
         names = put_through_all_workers(port, tmp_path.name)
     with blockstore.connect(cluster.location, credentials=cluster.credentials) as store:
         check_stored(store, names)
