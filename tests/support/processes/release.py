@@ -23,7 +23,7 @@ RELEASED_PYTHON = ROOT / ".venv-released" / "bin" / "python"
 _REPLACE_PYTHON = """
 command=("${@:2}")
 for index in "${!command[@]}"; do
-  [ "${command[index]}" != "$0" ] || { command[index]=$1; exec "${command[@]}"; }
+  [ "${command[index]}" != "$0" ] || { command[index]=$1; exec env "${command[@]}"; }
 done
 echo "The command does not run $0." >&2; exit 64
 """
