@@ -40,4 +40,5 @@ def test_blocking_methods_share_async_signatures_and_docstrings():
     assert inspect.signature(delete) == inspect.signature(aio.Bucket.delete)
     assert inspect.getdoc(delete) == inspect.getdoc(aio.Bucket.delete)
     assert pickle.loads(pickle.dumps(delete)) is delete
-    assert "(self, name: 'str', *, if_etag: 'str | None' = None" in pydoc.plain(pydoc.render_doc(delete))
+    shown = " ".join(pydoc.plain(pydoc.render_doc(delete)).split())
+    assert "( self, name: str, *, if_etag: str | None = None" in shown

@@ -35,7 +35,7 @@ def run_seeds[R](
     """Call the module-level function `run` for each seed. No seed starts after the Unix time `until`."""
     ordered = list(seeds)
     parts = [(run, ordered[at : at + PART_SEEDS], until) for at in range(0, len(ordered), PART_SEEDS)]
-    outcome = SeedBatchOutcome[R]()
+    outcome: SeedBatchOutcome[R] = SeedBatchOutcome()
     for partial_outcome in spread(_run_part, parts, processes):
         outcome.merge(partial_outcome)
     return outcome
@@ -48,7 +48,7 @@ def _run_part[R](part: tuple[Callable[[int], R], list[int], float | None]) -> Se
 def run_here[R](
     run: Callable[[int], R], seeds: Iterable[int], until: float | None = None
 ) -> SeedBatchOutcome[R]:
-    outcome = SeedBatchOutcome[R]()
+    outcome: SeedBatchOutcome[R] = SeedBatchOutcome()
     for seed in seeds:
         if until is not None and time.time() >= until:
             break
