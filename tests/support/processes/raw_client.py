@@ -21,7 +21,7 @@ from blockstore.codec.credential import Bundle, read_bundle
 from blockstore.codec.frame import PREFIX_BYTES, FrameWire
 from blockstore.codec.messages import Failed, Ping
 from blockstore.daemon.local_cluster import LocalCluster, LocalNode
-from blockstore.errors import BlockStoreError, PermissionDenied
+from blockstore.errors import BlockStoreError, Busy, PermissionDenied
 from blockstore.ids import MiB
 from blockstore.runtime.interfaces import REQUEST, FramePrefix, Message
 from blockstore.runtime.net.tls import client_context
@@ -250,9 +250,15 @@ def create_registered_credential(cluster: LocalCluster, name: str, role: str, fo
 
 
 def admits(node: LocalNode, bundle: Bundle) -> bool:
-    try:
-        with RawClient(node, bundle) as client:
+    def is_answered() -> bool:
+        # A node that is still starting neither admits nor refuses.
+        with suppress(Busy), RawClient(node, bundle) as client:
             client.ask(Ping())
+            return True
+        return False
+
+    try:
+        wait_until(is_answered)
     except PermissionDenied, EOFError, ConnectionError, ssl.SSLError:
         return False
     return True
