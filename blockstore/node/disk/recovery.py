@@ -156,10 +156,8 @@ def plain_index(header: FragmentHeader, log: Buffer) -> PieceIndex | None:
     if sys.byteorder == "big":
         fields.byteswap()
     offsets, lengths, crcs, tenancies = fields[0::8], fields[1::8], fields[2::8], fields[6::8]
-    ends = [
-        0,
-        *map(add, offsets, lengths, strict=False),
-    ]  # Those of corrupt records may not fit into 32 bits.
+    # The ends of corrupt records may not fit into 32 bits.
+    ends = [0, *map(add, offsets, lengths, strict=False)]
     if ends[:-1] != offsets.tolist() or ends[-1] > header.capacity:
         return None
     if tenancies.count(header.tenancy) != len(offsets):
