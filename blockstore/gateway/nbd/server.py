@@ -27,7 +27,7 @@ from blockstore.gateway.nbd.memory_budget import ConnectionMemoryBudget, SharedM
 from blockstore.gateway.nbd.stream import NbdDisconnected, NbdStream
 from blockstore.gateway.nbd.transmission import NbdRequestLoop
 from blockstore.gateway.nbd.writer_tokens import WriterTokenStore
-from blockstore.runtime.gateway_sockets import accept
+from blockstore.runtime.gateway_sockets import accept, is_on_loopback
 from blockstore.runtime.net.sockets import listen_unix, tune_unix
 
 CONNECTIONS_MAX: Final = 256
@@ -46,9 +46,22 @@ log = logging.getLogger("blockstore.nbd")
 
 @dataclass(frozen=True, slots=True)
 class NbdListener:
+    """A listening socket and the way in which it admits clients (decision 0026).
+
+    Raises:
+        InvalidRequest: A TCP socket has no authenticator, and is not both plain and on loopback.
+    """
+
     listening: socket.socket
     authenticator: NbdAuthenticator | None = None  # None admits every client that can reach the socket
     name: str = ""  # The socket path or address, by which a claim names the gateway
+    is_plain: bool = False  # Allows TCP without an authenticator, which admits every user of the machine
+
+    def __post_init__(self) -> None:
+        if self.authenticator is not None or self.listening.family == socket.AF_UNIX:
+            return
+        if not (self.is_plain and is_on_loopback(self.listening)):
+            raise InvalidRequest("NBD over TCP requires TLS. Plain NBD must be requested, on loopback only.")
 
 
 @contextmanager

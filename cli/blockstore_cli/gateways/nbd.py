@@ -29,7 +29,7 @@ from blockstore_cli.output import confirm, print_notice, print_result
 from blockstore_cli.settings import CliSettings, CommandGroup, LocalCommand, example, settings
 
 SOCKET = Path("nbd.sock")
-TLS_REQUIRED_HINT = "Enable TLS with --tls PEM, or listen on a loopback address."
+TLS_REQUIRED_HINT = "Replace --plain with --tls PEM, or listen on a loopback address."
 
 
 def forget_device(tokens: WriterTokenStore, name: str) -> str:
@@ -127,13 +127,16 @@ def nbd() -> None:
     "--listen",
     "address",
     metavar="HOST:PORT",
-    help="TCP address to listen on. The standard NBD port is 10809.",
+    help="TCP address to listen on, with --tls or --plain. The standard NBD port is 10809.",
 )
 @click.option(
     "--tls",
     type=click.Path(path_type=Path),
     metavar="PEM",
     help="Enable TLS with this credential, created by `credential create --host`.",
+)
+@click.option(
+    "--plain", is_flag=True, help="Serve TCP without TLS, to every local user. Allowed only on loopback."
 )
 @click.option(
     "--state",
@@ -149,6 +152,7 @@ def serve(
     group: str | None,
     address: str | None,
     tls: Path | None,
+    plain: bool,
     state: Path | None,
     watched: bool,
 ) -> None:
@@ -161,8 +165,15 @@ def serve(
     the device, and records this in its state directory. After a restart, the gateway resumes writing unless
     another writer has taken over the device.
     """
-    if tls and not address:
-        raise click.UsageError("--tls requires --listen.")
+    if tls and plain:
+        raise click.UsageError("Specify either --tls or --plain.")
+    if (tls or plain) and not address:
+        raise click.UsageError(f"{'--tls' if tls else '--plain'} requires --listen.")
+    if address and not (tls or plain):
+        raise click.UsageError(
+            "--listen requires --tls PEM. On loopback, --plain instead lets every user of this machine "
+            "access all devices. To admit only some users, use --socket."
+        )
     if path is None and address is None:
         path = SOCKET
     if group and path is None:
@@ -171,7 +182,7 @@ def serve(
     if tls and not (isinstance(location := config.location(), ClusterLocation) and location.credentials):
         raise InvalidRequest(
             "--tls requires a cluster that uses credentials. For an embedded store or a cluster without "
-            "TLS, listen on a Unix socket or on loopback."
+            "TLS, listen on a Unix socket, or on loopback with --plain."
         )
     wait_for_store_under_systemd(config)
     with ExitStack() as stack:
@@ -191,7 +202,7 @@ def serve(
                     gate = await authenticators.enter_async_context(open_authenticator(store, tls))
                     entrances.append(NbdListener(remote, gate, str(bound_address)))
                 elif remote is not None:
-                    entrances.append(NbdListener(remote, name=str(bound_address)))
+                    entrances.append(NbdListener(remote, name=str(bound_address), is_plain=plain))
                 async with serve_nbd(store, tokens, entrances, read_only=config.read_only):
                     yield
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import select
 import socket
@@ -13,6 +14,7 @@ from pathlib import Path
 import pytest
 import trio
 
+import blockstore
 from blockstore import aio
 from blockstore.daemon.local_cluster import find_free_ports
 from blockstore.daemon.setup import setup
@@ -78,3 +80,18 @@ def test_gateway_is_ready_only_when_the_store_answers(tmp_path: Path) -> None:
                         node.kill()
             finally:
                 gateway.kill()
+
+
+def test_plain_gateway_greets_clients_on_loopback(tmp_path: Path) -> None:
+    with blockstore.open(tmp_path / "store"):
+        pass
+    serve = [sys.executable, "-m", "blockstore_cli.main", "nbd", "serve", "--json", "--store", "./store"]
+    serve += ["--listen", "127.0.0.1:0", "--plain", "--state", "state"]
+    with subprocess.Popen(serve, cwd=tmp_path, stdout=subprocess.PIPE) as gateway:
+        try:
+            assert gateway.stdout is not None
+            host, port = json.loads(gateway.stdout.readline())["address"].split(":")
+            with socket.create_connection((host, int(port)), SECONDS_MAX) as client:
+                assert client.recv(8, socket.MSG_WAITALL) == b"NBDMAGIC"
+        finally:
+            gateway.kill()
