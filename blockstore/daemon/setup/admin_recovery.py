@@ -24,6 +24,7 @@ from blockstore.codec.files.control_record import (
 )
 from blockstore.codec.frame import FrameWire
 from blockstore.codec.messages import FetchControlSnapshot, Transact
+from blockstore.codec.server_certificate import check_server
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.state.audit_trail import with_events
 from blockstore.control.state.machine import ControlState
@@ -35,7 +36,6 @@ from blockstore.errors import (
     BlockStoreError,
     InvalidRequest,
     NotLeader,
-    PermissionDenied,
     TransactionConflict,
     Unavailable,
 )
@@ -83,7 +83,7 @@ async def _register(
         clock,
         FrameWire(),
         ssl_context=rpc_client_context(node_bundle.ca_certificate, node_bundle.certificate, node_bundle.key),
-        check_server=lambda _, certificate: _check_node(certificate),
+        check_server=check_server,
     )
     request = RequestId(SessionId(secrets.randbits(63)), 1)
     deadline = clock.now() + OPERATION_SECONDS
@@ -117,12 +117,6 @@ async def _register(
     raise Unavailable(f"The control plane did not register the new credential: {last_error}.").with_remedy(
         "Check that the node is running on this machine and that the control plane has a quorum."
     )
-
-
-def _check_node(certificate: bytes) -> None:
-    """Raise PermissionDenied unless the server's certificate was issued to a node."""
-    if credential.identity_of(certificate)[0] != "node":
-        raise PermissionDenied("The server at that address is not a node of this cluster.")
 
 
 def _decode_views(response: RpcResponse) -> Views:

@@ -26,6 +26,7 @@ from blockstore.codec.messages import (
     View,
     Vitals,
 )
+from blockstore.codec.server_certificate import check_server
 from blockstore.codec.wire.general_messages import check_response
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.transactions.replacement import still_running
@@ -177,10 +178,6 @@ async def _fetch_view_at(connection: RpcChannel, clock: RealClock) -> View:
 
 def _open_network(clock: RealClock, bundle: credential.Bundle | None) -> RealNetwork:
     """Return a network that presents `bundle`, or that connects without TLS if there is none."""
-
-    def check_server(address: Address, certificate: bytes) -> None:
-        credential.identity_of(certificate)
-
     return RealNetwork(
         clock,
         FrameWire(),
