@@ -5,7 +5,8 @@ A component exports metrics through a `metrics()` method that yields one sample 
     yield gauge("disk_used_bytes", "Space used by fragments.", self._used_bytes)
 
 The method runs only during a scrape, and its caller adds the labels that identify the disk or volume. A name
-ends with its unit, followed by `_total` for a counter.
+ends with its unit, followed by `_total` for a counter. The values of a new label are hidden from scrapes
+without the token, unless `daemon/metrics_access.py` lists the label as public.
 """
 
 from __future__ import annotations

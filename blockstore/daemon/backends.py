@@ -10,10 +10,10 @@ from typing import Protocol
 import msgspec
 
 from blockstore.control.state.views import AddressOverride
+from blockstore.daemon.metrics_access import MetricsHandler
 from blockstore.ids import NodeId, VolumeId
 from blockstore.metrics import Metric
 from blockstore.runtime.buffers import BufferPool
-from blockstore.runtime.http.messages import HttpHandler
 from blockstore.runtime.interfaces import (
     Address,
     Bus,
@@ -92,7 +92,7 @@ class NodeBackend(Protocol):
         self, on_message: OnBusMessage, admission: AuthCallbacks
     ) -> AbstractAsyncContextManager[NodeBus]: ...
 
-    def listen_http(self, respond: HttpHandler) -> AbstractAsyncContextManager[str]:
+    def listen_http(self, respond: MetricsHandler) -> AbstractAsyncContextManager[str]:
         """Serve the metrics endpoint and yield its `host:port`, or "" if this backend has none."""
         ...
 

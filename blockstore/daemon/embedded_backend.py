@@ -16,6 +16,7 @@ from blockstore.control.state.views import NO_ADDRESS_OVERRIDES
 from blockstore.daemon.backends import AuthCallbacks, NodeBus
 from blockstore.daemon.base_backend import BaseBackend
 from blockstore.daemon.disks.startup_sync import StartupSync
+from blockstore.daemon.metrics_access import MetricsHandler
 from blockstore.daemon.setup.node_directory import CONTROL, READER, NodeDirectory, NodeFile
 from blockstore.errors import AddressInUse, PermissionDenied, StoreLocked
 from blockstore.ids import VolumeId
@@ -24,7 +25,6 @@ from blockstore.runtime.disk.copy_on_write import open_copy_on_write_disk
 from blockstore.runtime.disk.directory_lock import DirectoryLock, is_mount_announced
 from blockstore.runtime.disk.file_sync import SyncCache
 from blockstore.runtime.disk.real_disk import open_real_disk
-from blockstore.runtime.http.messages import HttpHandler
 from blockstore.runtime.interfaces import (
     DiskIo,
     FindProgress,
@@ -140,7 +140,7 @@ class EmbeddedBackend(BaseBackend):
         yield MemoryBusTransport().bus(self._node_file.node, on_message)
 
     @asynccontextmanager
-    async def listen_http(self, respond: HttpHandler) -> AsyncGenerator[str]:
+    async def listen_http(self, respond: MetricsHandler) -> AsyncGenerator[str]:
         """Yield an empty address, because an embedded store serves no HTTP."""
         yield ""
 

@@ -22,6 +22,7 @@ from blockstore.daemon.disks.disk_set import is_gone, may_start_without_disks
 from blockstore.daemon.disks.removal import RemoveDiskService
 from blockstore.daemon.disks.replacement import replace_empty_disks
 from blockstore.daemon.disks.watch import DISK_PROBE_SECONDS, DiskWatcher, watch_control_directory
+from blockstore.daemon.metrics_access import read_token
 from blockstore.daemon.network_backend import DaemonBackend
 from blockstore.daemon.node import StartFlags, StorageNode, open_node
 from blockstore.daemon.schedulers.archives import ArchiveScheduler
@@ -130,6 +131,7 @@ def run_node(
     directory: Path,
     *,
     metrics_at: str | None = None,
+    metrics_token_file: Path | None = None,
     ready_json: bool = False,
     accept_empty_disks: bool = False,
     listen: str | None = None,
@@ -145,6 +147,7 @@ def run_node(
     Args:
         directory: The node's directory.
         metrics_at: The `host:port` of the metrics endpoint. It is saved like `listen`.
+        metrics_token_file: A private file with the token that lets a scrape see names. It is not saved.
         ready_json: Print a JSON line with `node`, `pid`, `address` and `metrics` when the node accepts
             requests.
         accept_empty_disks: Treat empty disks outside the directory as replacements. Otherwise a node
@@ -157,6 +160,7 @@ def run_node(
     """
     budget_bytes = None if memory_bytes is None else to_budget_bytes(memory_bytes)
     metrics_override = None if metrics_at is None else parse_metrics(metrics_at)
+    metrics_token = None if metrics_token_file is None else read_token(metrics_token_file)
     configure_logging()
     move = partial(relocate, listen=listen, advertise=advertise, detect_address=_detect_address)
     start_flags = StartFlags(has_moved=listen is not None or advertise is not None, is_copy=from_copy)
@@ -165,7 +169,7 @@ def run_node(
     while True:
         try:
             with closing(MemoryClaim()) as claim, short_collections():
-                trio.run(run, budget_bytes, claim, remount, strict_exception_groups=True)
+                trio.run(run, metrics_token, budget_bytes, claim, remount, strict_exception_groups=True)
             return
         except BlockStoreError:
             if not remount.should_wait():
@@ -183,6 +187,7 @@ async def _run(
     accept_empty_disks: bool,
     move: Callable[[NodeFile], NodeFile],
     start_flags: StartFlags,
+    metrics_token: bytes | None,
     budget_bytes: int | None,
     claim: MemoryClaim,
     remount: RemountWaiter,
@@ -227,7 +232,8 @@ async def _run(
                 start_flags=start_flags,
             )
         warn_if_unreliable([node_dir.path, *(node_dir.path / disk.directory for disk in node_file.disks)])
-        backend = DaemonBackend(node_dir, node_file, metrics_at, budget_bytes or read_daemon_budget(claim))
+        memory_bytes = budget_bytes or read_daemon_budget(claim)
+        backend = DaemonBackend(node_dir, node_file, metrics_at, memory_bytes, metrics_token)
         async with open_node(node_file, backend, start_flags=start_flags) as node:
             if node_file != stored:
                 node_dir.write(node_file)

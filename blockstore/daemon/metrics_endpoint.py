@@ -2,6 +2,7 @@
 
 `sources` lists every component that has metrics, and each component defines its own (see `metrics.py`).
 Collection yields to the event loop after each volume, so a large scrape does not delay requests.
+Without the token, no response contains a name that users chose for their data (see `metrics_access.py`).
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from blockstore.control.health.class_space import class_metrics
 from blockstore.control.health.rebalancing import rebalancing_metrics
 from blockstore.control.health.space_usage import usage_metrics
 from blockstore.control.service import ControlPlane
+from blockstore.daemon.metrics_access import hide_names
 from blockstore.ids import DiskId
 from blockstore.metrics import Metric, gauge, with_labels
 from blockstore.node.disk.fragment_store import FragmentStore
@@ -61,7 +63,7 @@ class MetricsEndpoint:
         yield self._host.metrics()
         yield from self._host.volumes_metrics()
 
-    async def respond(self, request: HttpRequest) -> HttpResponse:
+    async def respond(self, request: HttpRequest, has_token: bool = False) -> HttpResponse:
         """Route a request. The server omits the body of a response to HEAD."""
         if request.method not in ("GET", "HEAD"):
             response = text_response(405, "Only GET and HEAD are supported.")
@@ -69,13 +71,18 @@ class MetricsEndpoint:
             return response
         path = request.path
         if path == b"/metrics":
-            return HttpResponse(200, {"Content-Type": TEXT_TYPE}, encode_metrics(await self._collect()))
+            metrics: Iterable[Metric] = await self._collect()
+            if not has_token:
+                metrics = hide_names(metrics, self._control.last_known_views)
+            return HttpResponse(200, {"Content-Type": TEXT_TYPE}, encode_metrics(metrics))
         if path == b"/healthz":
             if self._control.has_started:
                 return text_response(200, "ok")
             return text_response(503, "This node has not reached the control plane leader yet.")
         if path in (b"/may-stop", b"/all-may-stop"):
             reason = await self._control.fetch_why_not_stop(any_node=path == b"/all-may-stop")
+            if reason and not has_token:  # The leader's text may name volumes.
+                reason = "Stopping is not safe now. `blockstore node may-stop NUMBER` prints the reason."
             return text_response(503 if reason else 200, reason or "ok")
         return text_response(404, "Not found. Use /metrics, /healthz, /may-stop or /all-may-stop.")
 

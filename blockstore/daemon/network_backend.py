@@ -29,6 +29,7 @@ from blockstore.config import (
 )
 from blockstore.daemon.backends import AuthCallbacks, NodeBus
 from blockstore.daemon.base_backend import BaseBackend
+from blockstore.daemon.metrics_access import MetricsHandler, authenticate_requests
 from blockstore.daemon.setup.addresses import advertised_service_address
 from blockstore.daemon.setup.node_directory import (
     LOOPBACK,
@@ -64,7 +65,7 @@ log = logging.getLogger("blockstore.http")
 async def listen_http(host: str, port: int, respond: HttpHandler) -> AsyncGenerator[str]:
     """Serve requests until the block ends, and yield the address as `host:port`. Port 0 picks a free port.
 
-    The port has no authentication (decision 0010), so its limits are tight: a few connections, one request on
+    Anyone may use the port (decision 0010), so its limits are tight: a few connections, one request on
     each, and a short deadline. Neither a client nor an error in the handler can affect the rest of the node.
 
     Raises:
@@ -127,6 +128,7 @@ class DaemonBackend(BaseBackend):
         node_file: NodeFile,
         metrics_at: tuple[str, int] = ("127.0.0.1", 0),
         memory_bytes: int = BUDGET_BYTES_MIN,
+        metrics_token: bytes | None = None,
     ) -> None:
         """Create the backend. `metrics_at` is the metrics host and port, where port 0 picks a free port."""
         if node_file.security == "plain" and node_file.bound.host not in LOOPBACK:
@@ -143,7 +145,7 @@ class DaemonBackend(BaseBackend):
         self.curve_public = b"" if self._keys is None else self._keys.public
         self.fingerprint = "" if self._bundle is None else self._bundle.fingerprint
         self._contexts = TrustStore()
-        self._metrics_at = metrics_at
+        self._metrics_at, self._metrics_token = metrics_at, metrics_token
         self.moved = read_moved(directory)
         self._metric_sources: list[Callable[[], Iterable[Metric]]] = [process_metrics]
 
@@ -210,13 +212,14 @@ class DaemonBackend(BaseBackend):
         return await probe_address(host, port, word)
 
     @asynccontextmanager
-    async def listen_http(self, respond: HttpHandler) -> AsyncGenerator[str]:
+    async def listen_http(self, respond: MetricsHandler) -> AsyncGenerator[str]:
         """Serve HTTP on the metrics address and yield the address to advertise for it."""
         stalls = StallMonitor()
         self._metric_sources.append(stalls.metrics)
         trio.lowlevel.add_instrument(stalls)
         try:
-            async with listen_http(*self._metrics_at, respond) as address:
+            handler = authenticate_requests(respond, self._metrics_token)
+            async with listen_http(*self._metrics_at, handler) as address:
                 yield advertised_service_address(address, self._node_file.reached)
         finally:
             trio.lowlevel.remove_instrument(stalls)

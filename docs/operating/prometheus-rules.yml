@@ -1,5 +1,7 @@
 # Prometheus alert rules for blockstore. They expect the job name "blockstore".
 #
+# Without the metrics token, a volume appears as id:7. `blockstore cluster status` prints the names.
+#
 # Rules that are based on health checks ignore muted ones. The links lead to the health reference that the
 # Debian package installs. If you publish the manual, replace that address with the one of reference/health.html.
 groups:
@@ -102,7 +104,7 @@ groups:
           severity: warning
         annotations:
           summary: "A backup or archive needs attention [{{ $labels.code }} {{ $labels.subject }}]"
-          description: "A scheduled backup failed or is late, or an archive could not be verified."
+          description: "A scheduled backup failed or is late, or an archive could not be verified. Run `blockstore cluster status`."
           runbook_url: "file:///usr/share/blockstore/health.md#{{ $labels.code }}"
 
       - alert: BlockstoreExpiryStopped
@@ -112,7 +114,7 @@ groups:
           severity: warning
         annotations:
           summary: "Expired objects are not deleted [{{ $labels.code }} {{ $labels.subject }}]"
-          description: "The bucket's rules are unconfirmed, or their pass failed or is late."
+          description: "The bucket's rules are unconfirmed, or their pass failed or is late. Run `blockstore cluster status`."
           runbook_url: "file:///usr/share/blockstore/health.md#{{ $labels.code }}"
 
       - alert: BlockstoreMirrorUnhealthy
@@ -132,5 +134,5 @@ groups:
           severity: warning
         annotations:
           summary: "Volume {{ $labels.volume }} has used 90% of a quota"
-          description: "Writes that would exceed the quota fail. Delete data or raise the quota."
+          description: "Writes that would exceed the quota fail. `blockstore cluster status` names the volume. Delete data or raise the quota."
           runbook_url: "file:///usr/share/blockstore/health.md#quota-near"

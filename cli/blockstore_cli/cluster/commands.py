@@ -60,9 +60,7 @@ _metrics_option = click.option(
     "--metrics",
     default=metrics_address.DEFAULT,
     metavar="HOST:PORT",
-    help=(
-        "Address for Prometheus metrics, served without authentication. Defaults to a free port on loopback."
-    ),
+    help="Address for Prometheus metrics. Defaults to a free port on loopback.",
 )
 
 
@@ -536,8 +534,8 @@ def _status_report(cluster_status: blockstore.Status) -> dict[str, Any]:
         **({"backups": backups_report(cluster_status)} if cluster_status.backup_outcomes else {}),
         "volumes": [
             {
-                "name": entry.name, "kind": entry.kind, "policy": entry.policy, "epoch": entry.epoch,
-                "owner": entry.owner, "backup": backups.get(entry.name),
+                "id": entry.volume, "name": entry.name, "kind": entry.kind, "policy": entry.policy,
+                "epoch": entry.epoch, "owner": entry.owner, "backup": backups.get(entry.name),
             }
             for entry in cluster_status.volumes
         ],

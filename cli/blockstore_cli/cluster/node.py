@@ -84,10 +84,13 @@ def node() -> None:
 @click.option(
     "--metrics",
     metavar="HOST:PORT",
-    help=(
-        "New address for Prometheus metrics, served without authentication. `default` selects a free port "
-        "on loopback."
-    ),
+    help="New address for Prometheus metrics. `default` selects a free port on loopback.",
+)
+@click.option(
+    "--metrics-token-file",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Private file with the bearer token that reveals names in metrics.",
 )
 @click.option("--listen", metavar="HOST:PORT", help="New address to listen on.")
 @click.option(
@@ -131,6 +134,7 @@ def node() -> None:
 def start(
     directory: Path,
     metrics: str | None,
+    metrics_token_file: Path | None,
     listen: str | None,
     advertise: str | None,
     ready_json: bool,
@@ -152,6 +156,7 @@ def start(
     daemon.run_node(
         directory,
         metrics_at=metrics,
+        metrics_token_file=metrics_token_file,
         ready_json=ready_json or settings().json,
         accept_empty_disks=accept_empty_disks,
         listen=listen,

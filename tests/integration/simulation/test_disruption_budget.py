@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from itertools import product
 
 import trio
 
@@ -54,6 +55,18 @@ def test_may_stop_answers_for_one_node_and_all_may_stop_for_the_cluster() -> Non
         may_stop = await store_single_copy(case)
         assert await fetch_passing(case, "/may-stop") == may_stop
         assert await fetch_passing(case, "/all-may-stop") == set()
+
+    run("replicated(3)", 3, script)
+
+
+def test_probes_name_volumes_only_with_the_token() -> None:
+    async def script(case: SimScenario) -> None:
+        may_stop = await store_single_copy(case)
+        (node,) = (node for node in case.cluster.running if node.node_file.node not in may_stop)
+        server = MetricsEndpoint(node.control, node.disks, node.host, (), tuple)
+        for path, has_token in product((b"/may-stop", b"/all-may-stop"), (False, True)):
+            response = await server.respond(HttpRequest("GET", path, "", {}, keep_alive=False), has_token)
+            assert (response.status, "once" in str(response.body)) == (503, has_token)
 
     run("replicated(3)", 3, script)
 

@@ -8,11 +8,11 @@ from contextlib import asynccontextmanager
 
 from blockstore.control.state.views import NO_ADDRESS_OVERRIDES
 from blockstore.daemon.backends import AuthCallbacks, NodeBus
+from blockstore.daemon.metrics_access import MetricsHandler
 from blockstore.daemon.setup.node_directory import NodeFile
 from blockstore.errors import AlreadyExists
 from blockstore.metrics import Metric
 from blockstore.runtime.buffers import BufferPool
-from blockstore.runtime.http.messages import HttpHandler
 from blockstore.runtime.interfaces import (
     Address,
     Clock,
@@ -77,7 +77,7 @@ class SimBackend:
             yield bus
 
     @asynccontextmanager
-    async def listen_http(self, respond: HttpHandler) -> AsyncGenerator[str]:
+    async def listen_http(self, respond: MetricsHandler) -> AsyncGenerator[str]:
         yield ""
 
     def trust(self, authorities: Sequence[str]) -> None:

@@ -183,7 +183,7 @@ def test_status_lists_health_checks_nodes_and_volumes(
     }  # fmt: skip
     assert (result["facts"][1]["muted_until"], result["facts"][1]["muted_by"]) == (NOON + 60, "admin")
     assert result["volumes"][1] == {
-        "name": "vm", "kind": "block", "policy": "ec(4,2)", "epoch": 6, "owner": 3, "backup": None,
+        "id": 2, "name": "vm", "kind": "block", "policy": "ec(4,2)", "epoch": 6, "owner": 3, "backup": None,
     }  # fmt: skip
     say.to(ScriptedStore(status=ResultSequence(status(node(1), leader=0, volumes=()))))
     without_leader = say("cluster status")

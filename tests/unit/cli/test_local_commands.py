@@ -104,11 +104,12 @@ def test_node_start_forwards_options(say: ScriptedCommands, monkeypatch: pytest.
     monkeypatch.setattr(daemon, "run_node", recorded(calls))
     usual = {
         "metrics_at": None, "ready_json": False, "accept_empty_disks": False, "listen": None,
-        "advertise": None, "from_copy": False, "memory_bytes": None,
+        "advertise": None, "from_copy": False, "memory_bytes": None, "metrics_token_file": None,
     }  # fmt: skip
     for options, changed in (
         ("", {}),
         ("--metrics 0.0.0.0:9100", {"metrics_at": "0.0.0.0:9100"}),
+        ("--metrics-token-file t", {"metrics_token_file": Path("t")}),
         ("--ready-json", {"ready_json": True}),
         ("--json", {"ready_json": True}),
         ("--accept-empty-disks", {"accept_empty_disks": True}),

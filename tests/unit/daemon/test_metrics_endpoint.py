@@ -1,4 +1,4 @@
-"""The unauthenticated metrics and health endpoints."""
+"""The metrics and health endpoints."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ async def status_of(line: str, **facts: bool) -> int:
 async def test_metrics_carry_node_label() -> None:
     answer = await fetch(b"GET /metrics HTTP/1.1\r\n\r\n")
     assert b"Content-Type: text/plain; version=0.0.4" in answer
-    assert b'\nblockstore_volume_keys{node="3",volume="photos"} 5\n' in answer
+    assert b'\nblockstore_volume_keys{node="3",volume="hidden:1"} 5\n' in answer
 
 
 async def test_healthz_succeeds_once_node_has_started() -> None:
