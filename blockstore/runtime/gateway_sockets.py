@@ -49,10 +49,15 @@ def format_host_port(host: str, port: int) -> str:
 
 async def accept(listening: socket.socket) -> socket.socket:
     """Accept the next connection and make it non-blocking. Other processes may share the listening socket."""
+    return (await accept_with_host(listening))[0]
+
+
+async def accept_with_host(listening: socket.socket) -> tuple[socket.socket, str]:
+    """Like `accept`, but also return the client's IP address, which `getpeername` loses after a reset."""
     while True:
         await trio.lowlevel.wait_readable(listening)
         try:
-            sock, _ = listening.accept()
+            sock, address = listening.accept()
         except BlockingIOError, ConnectionError:
             continue
         except OSError as error:
@@ -63,4 +68,4 @@ async def accept(listening: socket.socket) -> socket.socket:
         if sock.family != socket.AF_UNIX:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        return sock
+        return sock, "" if sock.family == socket.AF_UNIX else address[0]

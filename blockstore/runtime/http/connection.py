@@ -13,6 +13,7 @@ import ssl
 import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import Final
 
 import trio
@@ -28,6 +29,7 @@ from blockstore.runtime.http.messages import (
     text_response,
 )
 from blockstore.runtime.http.parsing import HttpParser, MalformedRequest
+from blockstore.runtime.http.request_record import LoggedRequest, RequestRecorder, unparsed_record
 from blockstore.runtime.net.sockets import linger
 
 IDLE_SECONDS: Final = 75.0
@@ -47,13 +49,21 @@ DRAIN_BYTES_MAX: Final = 1 * MiB
 """Up to this much of an unread request body is discarded to keep the connection alive."""
 JOINED_BYTES_MAX: Final = 128 * KiB
 """Up to this size, copying the body after the headers is cheaper than a second system call."""
+FORWARDED_CHARS_MAX: Final = 256
 
 log = logging.getLogger("blockstore.http")
 
 
 class HttpConnection:
     def __init__(
-        self, sock: socket.socket, buffer: memoryview, parser: HttpParser, *, keep_alive: bool
+        self,
+        sock: socket.socket,
+        buffer: memoryview,
+        parser: HttpParser,
+        *,
+        keep_alive: bool,
+        client: str,
+        recorder: RequestRecorder | None,
     ) -> None:
         """Wrap a socket. Connections may share `buffer`, because it is consumed before any `await`."""
         self.deadline = self.interim_at = math.inf
@@ -67,6 +77,8 @@ class HttpConnection:
         self._is_read = True
         self._request_headers: Mapping[str, str] = {}
         self._awaits_continue = False
+        self._client, self._recorder = client, recorder
+        self._record = LoggedRequest()  # of the current request
 
     async def serve_requests(self, respond: HttpHandler) -> None:
         """Serve requests until either side ends the connection."""
@@ -74,15 +86,38 @@ class HttpConnection:
             while not self.is_closing:
                 request = await self._next_request()
                 if isinstance(request, MalformedRequest):
-                    await self._send_response(
-                        text_response(request.status, request.reason), "GET", keep_alive=False
-                    )
+                    await self._refuse_malformed(request)
                     break
-                if not await self._serve_request(request, respond):
+                if not await self._serve_recorded(request, respond):
                     break
             with suppress(OSError):
                 self._socket.shutdown(socket.SHUT_WR)
                 await linger(self._socket)
+
+    async def _refuse_malformed(self, request: MalformedRequest) -> None:
+        self._record = unparsed_record(self._client, request.status, "MalformedRequest")
+        try:
+            await self._send_response(text_response(request.status, request.reason), "GET", keep_alive=False)
+        finally:
+            if self._recorder is not None:
+                self._recorder(self._record)
+
+    async def _serve_recorded(self, request: HttpRequest, respond: HttpHandler) -> bool:
+        """Serve one request, and record it exactly once, however it ends."""
+        self._record = record = request.record
+        if self._recorder is None:
+            return await self._serve_request(request, respond)
+        record.time, record.client, started = datetime.now(UTC), self._client, time.monotonic()
+        if "x-forwarded-for" in request.headers:  # Proxies append, so only the end is trustworthy.
+            record.forwarded_for = request.headers["x-forwarded-for"][-FORWARDED_CHARS_MAX:]
+        try:
+            return await self._serve_request(request, respond)
+        except BaseException:
+            record.aborted = True
+            raise
+        finally:
+            record.duration_ms = int((time.monotonic() - started) * 1e6) / 1e3
+            self._recorder(record)
 
     async def _serve_request(self, request: HttpRequest, respond: HttpHandler) -> bool:
         """Serve one request. Return True if the connection can be reused."""
@@ -96,6 +131,7 @@ class HttpConnection:
         except Exception:
             log.exception("request_failed method=%s path=%r", request.method, request.path)
             response = text_response(500, "Internal error. See the gateway's log for details.")
+        request.record.status = response.status  # The request has taken effect, even if the client is gone.
         keep_alive = await self._drain() and self._keep_alive and request.keep_alive and not self.is_closing
         await self._send_response(response, request.method, keep_alive=keep_alive)
         return keep_alive
@@ -113,8 +149,13 @@ class HttpConnection:
             self.is_idle = False
         if not parser.events:
             until = trio.current_time() + HEADER_SECONDS
-            while not parser.events:
-                await self._receive(until)
+            try:
+                while not parser.events:
+                    await self._receive(until)
+            except BaseException:
+                if self._recorder is not None and not parser.is_between_requests:
+                    self._recorder(unparsed_record(self._client, None, "IncompleteRequest"))
+                raise
         event = parser.events.popleft()
         assert not isinstance(event, bytes), "the former body was read to its end"
         return event
@@ -126,7 +167,7 @@ class HttpConnection:
         events = self._parser.events
         if self._awaits_continue:
             self._awaits_continue = False
-            await self._send(_CONTINUE)
+            await self._send(_CONTINUE, len(_CONTINUE))
             agent = self._request_headers.get("user-agent", "").lower()
             if "botocore/" in agent or agent.startswith("aws-cli/"):
                 self.interim_at = trio.current_time() + INTERIM_SECONDS
@@ -134,6 +175,8 @@ class HttpConnection:
             await self._receive(trio.current_time() + STALL_SECONDS)
         event = events.popleft()
         if not isinstance(event, bytes):
+            if self._record.status is None:
+                self._record.status, self._record.error = 400, "MalformedRequest"
             await self._send_response(
                 text_response(400, "The chunked encoding of the request body is malformed."),
                 "",
@@ -141,6 +184,7 @@ class HttpConnection:
             )
             raise HttpDisconnect
         self._is_read = not event
+        self._record.bytes_in += len(event)
         return event
 
     async def _drain(self) -> bool:
@@ -203,18 +247,18 @@ class HttpConnection:
         has_body = method != "HEAD" and response.status not in WITHOUT_BODY
         if not isinstance(body, bytes):
             try:
-                await self._send(head)
+                await self._send(head, len(head))
                 if has_body:
                     await self._send_pieces(body, response.length)
             finally:
                 if close := getattr(body, "aclose", None):
                     await close()
         elif not has_body:
-            await self._send(head)
+            await self._send(head, len(head))
         elif len(body) <= JOINED_BYTES_MAX:
-            await self._send(head + body)
+            await self._send(head + body, len(head))
         else:
-            await self._send(head)
+            await self._send(head, len(head))
             await self._send(body)
 
     async def _send_pieces(self, pieces: AsyncIterator[bytes], n_left: int) -> None:
@@ -229,12 +273,15 @@ class HttpConnection:
         if n_left:
             raise HttpDisconnect
 
-    async def _send(self, data: bytes) -> None:
-        """Send all of `data`, setting a stall deadline if the socket blocks."""
-        sock, rest = self._socket, memoryview(data)
+    async def _send(self, data: bytes, head_bytes: int = 0) -> None:
+        """Send all of `data`, with a stall deadline if the socket blocks. The body follows `head_bytes`."""
+        sock, rest, record = self._socket, memoryview(data), self._record
+        earlier_bytes, body_bytes = record.bytes_out, len(data) - head_bytes
         while rest:
             try:
                 rest = rest[sock.send(rest) :]
+                if len(rest) < body_bytes:
+                    record.bytes_out = earlier_bytes + body_bytes - len(rest)
                 continue
             except BlockingIOError, ssl.SSLWantWriteError:
                 wait = trio.lowlevel.wait_writable

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 
+from blockstore.runtime.http.request_record import LoggedRequest
+
 Read = Callable[[], Awaitable[bytes]]
 """A function that returns the next available bytes of a stream, or b"" at its end."""
 
@@ -19,7 +21,7 @@ class HttpDisconnect(Exception):
 class HttpRequest:
     """An HTTP request. `path` and `query` are still percent-encoded, and header names are in lower case."""
 
-    __slots__ = ("headers", "is_secure", "keep_alive", "method", "path", "query", "read")
+    __slots__ = ("headers", "is_secure", "keep_alive", "method", "path", "query", "read", "record")
 
     read: Read
     """Returns the next bytes of the body, or raises `HttpDisconnect`.
@@ -33,6 +35,8 @@ class HttpRequest:
         self.method, self.path, self.query, self.headers = method, path, query, headers
         self.keep_alive = keep_alive
         self.is_secure = False
+        self.record = LoggedRequest(method=method)
+        """The handler adds what the access log should say about the request."""
 
 
 class HttpResponse:

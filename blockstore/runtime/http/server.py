@@ -13,15 +13,17 @@ import ssl
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import trio
 
 from blockstore.ids import KiB
-from blockstore.runtime.gateway_sockets import accept
+from blockstore.runtime.gateway_sockets import accept_with_host
 from blockstore.runtime.http.connection import HEADER_SECONDS, HttpConnection
 from blockstore.runtime.http.messages import HttpHandler
 from blockstore.runtime.http.parsing import HEADER_BYTES_MAX, HttpParser
+from blockstore.runtime.http.request_record import RequestRecorder, unparsed_record
 from blockstore.runtime.net.sockets import tls_handshake
 
 CONNECTIONS_MAX: Final = 2_048
@@ -58,13 +60,16 @@ async def serve_http(
     respond: HttpHandler,
     tls: Callable[[], ssl.SSLContext] | None = None,
     limits: ServerLimits = _DEFAULT_LIMITS,
+    *,
+    recorder: RequestRecorder | None = None,
 ) -> AsyncGenerator[None]:
     """Serve requests until the block exits, then close `listening` and let requests in flight finish.
 
-    `tls` is called for each connection, and returns the context for its handshake.
+    `tls` is called for each connection, and returns the context for its handshake. `recorder` receives one
+    record for each request.
     """
     listening.setblocking(False)
-    server = _Server(respond, tls, limits)
+    server = _Server(respond, tls, limits, recorder)
     async with trio.open_nursery() as watching:
         if limits.single_request_seconds is None:
             watching.start_soon(server.close_timed_out)
@@ -81,9 +86,13 @@ async def serve_http(
 
 class _Server:
     def __init__(
-        self, respond: HttpHandler, tls: Callable[[], ssl.SSLContext] | None, limits: ServerLimits
+        self,
+        respond: HttpHandler,
+        tls: Callable[[], ssl.SSLContext] | None,
+        limits: ServerLimits,
+        recorder: RequestRecorder | None,
     ) -> None:
-        self._respond, self._tls, self._limits = respond, tls, limits
+        self._respond, self._tls, self._limits, self._recorder = respond, tls, limits, recorder
         self._buffer = memoryview(bytearray(RECEIVE_BYTES))
         self._connection_slots = trio.Semaphore(limits.connections_max)
         self._open: dict[HttpConnection, trio.CancelScope] = {}
@@ -94,15 +103,15 @@ class _Server:
         while True:
             if self._limits.queues_excess:
                 await self._connection_slots.acquire()
-                sock = await accept(listening)
+                sock, client = await accept_with_host(listening)
             else:
-                sock = await accept(listening)
+                sock, client = await accept_with_host(listening)
                 try:
                     self._connection_slots.acquire_nowait()
                 except trio.WouldBlock:
                     sock.close()
                     continue
-            nursery.start_soon(self._serve, sock)
+            nursery.start_soon(self._serve, sock, client)
 
     async def close_timed_out(self) -> None:
         """Periodically cancel the connections whose deadline has passed, and send interim responses."""
@@ -124,30 +133,35 @@ class _Server:
             if connection.is_idle:
                 scope.cancel()
 
-    async def _serve(self, sock: socket.socket) -> None:
+    async def _serve(self, sock: socket.socket, client: str) -> None:
         """Serve one connection, with TLS if configured, then close it and free its slot."""
         try:
             if self._tls is not None:
                 try:
                     with trio.fail_after(HEADER_SECONDS):
                         sock = await tls_handshake(
-                            sock, self._tls(), server_side=True, on_failure=_tls_failure_response
+                            sock,
+                            self._tls(),
+                            server_side=True,
+                            on_failure=partial(self._refuse_plain_http, client),
                         )
                 except OSError, trio.TooSlowError:
                     return
             if not self._is_stopping:
-                await self._serve_requests(sock)
+                await self._serve_requests(sock, client)
         finally:
             sock.close()
             self._connection_slots.release()
 
-    async def _serve_requests(self, sock: socket.socket) -> None:
+    async def _serve_requests(self, sock: socket.socket, client: str) -> None:
         """Register an `HttpConnection` for the socket and run it until it ends."""
         seconds = self._limits.single_request_seconds
         keep_alive = seconds is None
         # Lenient line endings permit request smuggling only if a second request can follow.
         parser = HttpParser(self._limits.head_bytes_max, allows_bare_lf=not keep_alive)
-        connection = HttpConnection(sock, self._buffer, parser, keep_alive=keep_alive)
+        connection = HttpConnection(
+            sock, self._buffer, parser, keep_alive=keep_alive, client=client, recorder=self._recorder
+        )
         with trio.move_on_after(math.inf if seconds is None else seconds) as self._open[connection]:
             try:
                 await connection.serve_requests(self._respond)
@@ -156,7 +170,10 @@ class _Server:
             finally:
                 del self._open[connection]
 
-
-def _tls_failure_response(error: ssl.SSLError) -> bytes:
-    """Return the response for a client that sent plain HTTP to a TLS port, or b"" for other errors."""
-    return _NOT_TLS if error.reason == "HTTP_REQUEST" else b""
+    def _refuse_plain_http(self, client: str, error: ssl.SSLError) -> bytes:
+        """Return the response for a client that sent plain HTTP to a TLS port, or b"" for other errors."""
+        if error.reason != "HTTP_REQUEST":
+            return b""
+        if self._recorder is not None:
+            self._recorder(unparsed_record(client, 400, "TlsRequired"))
+        return _NOT_TLS
