@@ -83,6 +83,7 @@ nav:
       - operating/containers.md
       - operating/sizing.md
       - operating/security.md
+      - operating/access-logs.md
       - operating/encryption.md
       - operating/cluster.md
       - operating/disks.md

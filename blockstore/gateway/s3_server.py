@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import socket
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, closing, nullcontext
 from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
 
 import trio
 
@@ -22,6 +24,7 @@ from blockstore.gateway.s3.multipart.cleanup import run_upload_cleanup
 from blockstore.gateway.s3.service import S3Service
 from blockstore.gateway.web.presigning import S3Location
 from blockstore.gateway.web.routes import WebUi
+from blockstore.runtime.http.access_log import LogDestination, open_access_log
 from blockstore.runtime.http.messages import HttpHandler
 from blockstore.runtime.http.server import serve_http
 
@@ -39,6 +42,14 @@ class S3GatewayConfig:
     s3_url: str = ""
     """The origin at which users reach the S3 port, for the presigned URLs of the web UI."""
     has_encrypted_disks: bool = False
+    access_log: LogDestination | None = None
+
+
+def open_log_destination(setting: str) -> AbstractContextManager[LogDestination | None]:
+    """Open the access log's destination, which is a path, `-` for standard output, or `off`."""
+    if setting == "off":
+        return nullcontext()
+    return closing(LogDestination(None if setting == "-" else Path(setting)))
 
 
 @asynccontextmanager
@@ -70,17 +81,20 @@ async def _serve_ports(store: Store, config: S3GatewayConfig, buckets: BucketCac
     is_stopping = trio.Event()
     health = HealthChecks(store, service.respond, is_stopping, public=config.public, domains=config.domains)
 
-    async def serve_port(listening: socket.socket, respond: HttpHandler) -> None:
-        async with serve_http(listening, respond, config.tls.read_context if config.tls else None):
+    async def serve_port(listening: socket.socket, respond: HttpHandler, name: str) -> None:
+        tls = config.tls.read_context if config.tls else None
+        recorder = None if access_log is None else partial(access_log.add, name)
+        async with serve_http(listening, respond, tls, recorder=recorder):
             await is_stopping.wait()
 
-    async with trio.open_nursery() as ports:
-        ports.start_soon(serve_port, config.objects, health.respond)
+    logging = nullcontext() if config.access_log is None else open_access_log(config.access_log)
+    async with logging as access_log, trio.open_nursery() as ports:
+        ports.start_soon(serve_port, config.objects, health.respond, "s3")
         if config.web_ui is not None:
             public = PublicAccess(settings, config.public, allows_policies=config.allows_policies)
             s3 = S3Location(config.s3_url, config.objects.getsockname()[:2], config.web_ui.getsockname()[:2])
             ports.start_soon(
-                serve_port, config.web_ui, WebUi(store, keys, buckets, intake, public, s3).respond
+                serve_port, config.web_ui, WebUi(store, keys, buckets, intake, public, s3).respond, "web"
             )
         yield
         is_stopping.set()

@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+import msgspec
 import trio
 
 from blockstore.api.bucket import Bucket
@@ -19,13 +20,14 @@ from blockstore.api.internal import resources_of, view_of
 from blockstore.api.store import Store
 from blockstore.api.store_methods.base import KIND
 from blockstore.bounded_cache import BoundedDict
+from blockstore.client.access_keys import AccessKey
 from blockstore.client.group_snapshot import TOKEN_BYTES
-from blockstore.client.history import fetch_snapshots
+from blockstore.client.history import choose_snapshot, fetch_snapshots
 from blockstore.client.reads.snapshot_reader import CachedSnapshotReader, VersionSource
 from blockstore.client.session import VolumeSession
 from blockstore.client.versions import fetch_version_page, fetch_versioning
 from blockstore.client.volume_sessions import VolumeSessions
-from blockstore.codec.messages import HoldChanges, ListKeys, ListVersions
+from blockstore.codec.messages import HoldChanges, ListKeys, ListVersions, SnapshotRecord
 from blockstore.codec.versions import VersioningSetting
 from blockstore.errors import (
     BlockStoreError,
@@ -38,8 +40,11 @@ from blockstore.errors import (
 )
 from blockstore.gateway.objects.access_keys import FETCH_SECONDS
 from blockstore.gateway.objects.snapshot_indexes import SnapshotIndexes
+from blockstore.gateway.objects.snapshot_times import map_names_to_times, name_by_time
 from blockstore.gateway.objects.upload_buffer import WriteWindow
+from blockstore.models.object_history import ObjectVersion
 from blockstore.objects.versions.locks import delete_bucket
+from blockstore.objects.versions.log import fetch_log
 
 BUCKETS_MAX: Final = 10_000
 HOLD_SECONDS: Final = 5.0
@@ -95,6 +100,38 @@ class OpenBucket:
     indexes: SnapshotIndexes | None = None
     indexed: tuple[int, CachedSnapshotReader] | None = None  # a snapshot's sequence and reader
     hint: VersioningHint = field(default_factory=VersioningHint)
+    hides_snapshot_names: bool = False  # If set, the methods accept and return times in place of names.
+
+    def seen_by(self, key: AccessKey | None, name: str) -> OpenBucket:
+        """Return the bucket as it appears to a key that has requested it as `name`."""
+        is_limited = key is not None and key.prefixes and key.prefixes_in(name)
+        return replace(self, hides_snapshot_names=True) if is_limited else self
+
+    async def fetch_snapshots(self) -> list[SnapshotRecord]:
+        """Return all snapshots, oldest first."""
+        records = await fetch_snapshots(self.session, None)
+        return name_by_time(records) if self.hides_snapshot_names else records
+
+    async def fetch_sequence(self, snapshot: str) -> int:
+        """Ask the owner for a snapshot's sequence, or raise NotFound."""
+        if self.hides_snapshot_names:
+            return choose_snapshot(self.session.name, await self.fetch_snapshots(), snapshot).sequence
+        return (await self.bucket.at(snapshot)).sequence
+
+    async def fetch_log(self, name: str, limit: int) -> list[ObjectVersion]:
+        """Return an object's newest versions and its states in snapshots, newest first."""
+        versions = await fetch_log(self.session, name, None, limit)
+        if not self.hides_snapshot_names:
+            return versions
+        times = map_names_to_times(await fetch_snapshots(self.session, None))
+        return [
+            msgspec.structs.replace(
+                version,
+                first_snapshot=times.get(version.first_snapshot, ""),
+                last_snapshot=times.get(version.last_snapshot, ""),
+            )
+            for version in versions
+        ]
 
     async def fetch_versioning(self) -> VersioningSetting | None:
         """Fetch the current setting from the owner, or None if the bucket has never been versioned."""
@@ -110,8 +147,8 @@ class OpenBucket:
         The snapshot may have been deleted up to a second ago, so a write must not depend on the result.
         """
         if self.indexes is None:
-            return self, (await self.bucket.at(name)).sequence
-        at, reader = await self.indexes.resolve(self.session, name)
+            return self, await self.fetch_sequence(name)
+        at, reader = await self.indexes.resolve(self.session, name, by_time=self.hides_snapshot_names)
         return self if reader is None else replace(self, indexed=(at, reader)), at
 
     def find_source(self, at: int) -> VersionSource:

@@ -30,7 +30,7 @@ def find_refusal(key: AccessKey | None, action: str, role: str, bucket: str, nam
     """
     if key is None:
         return "The request is not signed with an access key."
-    if key.buckets and bucket and bucket not in key.buckets:
+    if key.buckets and bucket and (bucket not in key.buckets or bucket in key.trees):
         return f"Access key {key.name!r} has no access to bucket {bucket[:64]!r}."
     if key.prefixes and name is not None and not key.allows(bucket, name):
         prefixes = ", ".join(map(repr, key.prefixes_in(bucket)))
@@ -41,6 +41,11 @@ def find_refusal(key: AccessKey | None, action: str, role: str, bucket: str, nam
     if key.role not in _SUFFICIENT_ROLES[role]:
         return f"Access key {key.name!r} has the role {key.role}, but {action} requires the role {role}."
     return None
+
+
+def may_read_tree(key: AccessKey, tree: str) -> bool:
+    """Return True if the key may read every file of a tree, whatever its owner and mode."""
+    return tree in key.trees or (key.role == "admin" and not key.buckets)
 
 
 def strip_snapshot(name: str) -> str:

@@ -24,6 +24,7 @@ from blockstore.client.reads.snapshot_reader import CachedSnapshotReader
 from blockstore.client.session import VolumeSession
 from blockstore.codec.messages import SnapshotRecord
 from blockstore.errors import BlockStoreError, NoSpace, NotFound
+from blockstore.gateway.objects.snapshot_times import name_by_time
 from blockstore.ids import GiB, VolumeId
 
 log = logging.getLogger("blockstore.gateway")
@@ -65,6 +66,7 @@ class _IndexSlot:
     reader: CachedSnapshotReader | None = None  # None until the index has arrived
     size_bytes: int = 0
     names: frozenset[str] = frozenset()
+    time_name: str | None = None  # from `name_by_time`
     confirmed: float = -math.inf  # when the request that returned `names` was sent
     confirming: trio.Event | None = None
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
@@ -78,29 +80,37 @@ class SnapshotIndexes:
         self._slots: dict[_SnapshotIdentity, _IndexSlot] = {}
         self._demand = BoundedDict[_SnapshotIdentity, _ReadDemand](COUNTED_SNAPSHOTS_MAX)
 
-    async def resolve(self, session: VolumeSession, name: str) -> tuple[int, CachedSnapshotReader | None]:
+    async def resolve(
+        self, session: VolumeSession, name: str, *, by_time: bool = False
+    ) -> tuple[int, CachedSnapshotReader | None]:
         """Count a read of a snapshot. Return its sequence, and its reader if it has an index.
+
+        With `by_time`, `name` must come from `name_by_time`.
 
         Raises:
             NotFound: The snapshot or the bucket does not exist.
         """
         now = trio.current_time()
-        slot = self._find_slot(session.volume, name)
+        slot = self._find_slot(session.volume, name, by_time)
         if slot is not None and slot.confirming is not None:
             await slot.confirming.wait()  # Wait only once, so that timeouts do not add up in an outage.
-            slot = self._find_slot(session.volume, name)
+            slot = self._find_slot(session.volume, name, by_time)
         if slot is None or now >= slot.confirmed + CONFIRMED_SECONDS:
-            record = choose_snapshot(session.name, await self._fetch_records(session, slot), name)
+            records = await self._fetch_records(session, slot)
+            record = choose_snapshot(session.name, name_by_time(records) if by_time else records, name)
             slot = self._slots.get(_identify(session.volume, record))
             if slot is None:
+                if by_time:  # The index is fetched under the real name.
+                    record = next(real for real in records if real.sequence == record.sequence)
                 self._count_read(session, record)
                 return record.sequence, None
         slot.last_read = now
         return slot.identity.sequence, slot.reader
 
-    def _find_slot(self, volume: VolumeId, name: str) -> _IndexSlot | None:
+    def _find_slot(self, volume: VolumeId, name: str, by_time: bool) -> _IndexSlot | None:
         for slot in self._slots.values():
-            if slot.identity.volume == volume and name in slot.names and slot.reader is not None:
+            has_name = name == slot.time_name if by_time else name in slot.names
+            if slot.identity.volume == volume and has_name and slot.reader is not None:
                 return slot
         return None
 
@@ -123,10 +133,12 @@ class SnapshotIndexes:
 
     def _confirm(self, volume: VolumeId, records: Sequence[SnapshotRecord], sent: float) -> None:
         """Record the current names of a bucket's indexed snapshots, and drop those that have none."""
+        times: dict[int, str] = {}
         for identity, slot in list(self._slots.items()):
             if identity.volume == volume and sent >= slot.confirmed:
                 names = frozenset(record.name for record in records if _identify(volume, record) == identity)
-                slot.names, slot.confirmed = names, sent
+                times = times or {record.sequence: record.name for record in name_by_time(records)}
+                slot.names, slot.time_name, slot.confirmed = names, times.get(identity.sequence), sent
                 if not names:
                     self._drop(slot)
 

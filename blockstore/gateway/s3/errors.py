@@ -54,6 +54,14 @@ _OF_KINDS: Final = (
     (errors.NoSpace, "InsufficientStorage"),
     (errors.Busy, "SlowDown"),
 )
+_GENERIC_MESSAGES: Final = {
+    "QuotaExceeded": "The write would exceed a quota. Delete objects, or contact the administrator.",
+    "InsufficientStorage": "The store is full. Contact the administrator.",
+    "SlowDown": "The store is busy. Retry the request.",
+    "ServiceUnavailable": "The store is unavailable. Retry the request.",
+    "InternalError": "The request failed. The gateway's log has the details.",
+}
+"""The codes for which the store's own message can describe more than the requested object."""
 
 
 class S3Error(Exception):
@@ -77,6 +85,12 @@ def s3_error_of(error: BlockStoreError, key: str = "") -> S3Error:
         if isinstance(error, kind):
             return S3Error(code, str(error))
     return S3Error("ServiceUnavailable" if error.retry else "InternalError", str(error))
+
+
+def withhold_details(error: S3Error) -> None:
+    """Replace the message of a translated store error if it may contain figures or names of other objects."""
+    if error.code in _GENERIC_MESSAGES:
+        error.args = (_GENERIC_MESSAGES[error.code],)
 
 
 def not_implemented(feature: str) -> S3Error:

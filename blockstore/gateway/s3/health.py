@@ -61,6 +61,7 @@ class HealthChecks:
         """Handle one HTTP request."""
         if request.path not in self._paths or self._is_for_s3(request):
             return await self._respond_s3(request)
+        request.record.operation = "HealthCheck"
         is_healthy = request.path in LIVENESS_PATHS or (
             await self._probe() and not self._is_stopping.is_set()
         )

@@ -9,6 +9,8 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 
+from msgspec import UNSET
+
 from blockstore.api.store import Store
 from blockstore.client.acting_key import acting_for
 from blockstore.errors import BlockStoreError, NotFound
@@ -33,7 +35,7 @@ from blockstore.gateway.s3.encryption import (
     get_encryption,
     put_encryption,
 )
-from blockstore.gateway.s3.errors import S3Error, s3_error_of
+from blockstore.gateway.s3.errors import S3Error, s3_error_of, withhold_details
 from blockstore.gateway.s3.local_endpoints import (
     LocalEndpoints,
     add_domain_hint,
@@ -45,6 +47,7 @@ from blockstore.gateway.s3.objects import tagging as object_tags
 from blockstore.gateway.s3.objects.headers import as_bytes
 from blockstore.gateway.s3.objects.post_object import is_form_upload, post_object
 from blockstore.gateway.s3.request import S3Request, parse_s3_request
+from blockstore.gateway.s3.request_records import describe_request, describe_response
 from blockstore.gateway.s3.routing import S3Operation, find_selector, operation_of
 from blockstore.gateway.s3.versions import configuration as versioning
 from blockstore.gateway.s3.versions import locks
@@ -85,6 +88,13 @@ _REPORTING_ENCRYPTION = (
     S3Operation.COPY_PART,
     S3Operation.COMPLETE_UPLOAD,
 )
+
+
+def _uses_prefixes(call: S3Request) -> bool:
+    """Return True if the key is limited to prefixes in the request's bucket, or may be in its source."""
+    if call.key is None or not call.key.prefixes:
+        return False
+    return bool(call.key.prefixes_in(call.bucket)) or copying.COPY_SOURCE in call.headers
 
 
 class S3Service:
@@ -198,11 +208,14 @@ class S3Service:
 
     async def respond(self, request: HttpRequest) -> HttpResponse:
         """Handle one HTTP request, converting failures into S3 error responses."""
-        request_id = f"{self._id}{next(self._numbers):08x}"
+        record, call = request.record, None
+        record.request_id = request_id = f"{self._id}{next(self._numbers):08x}"
         has_origin = "origin" in request.headers
         cors_headers = await self._cors.fetch_response_headers(request) if has_origin else WITHOUT_ORIGIN
         try:
-            response = await self._dispatch(request)
+            call = parse_s3_request(request, self._domains)
+            describe_request(call)
+            response = await self._dispatch(call)
             log.debug(
                 "request_completed status=%d method=%s path=%r", response.status, request.method, request.path
             )
@@ -210,21 +223,26 @@ class S3Service:
             error = raised if isinstance(raised, S3Error) else s3_error_of(raised)
             if error.code == "NoSuchBucket":
                 add_domain_hint(error, request.headers.get("host", ""), self._domains)
-            error.fields["RequestId"] = request_id
-            response = error_document(error)
+            error.fields["RequestId"], record.error = request_id, error.code
+            if call is None:
+                record.set_path(request.path)
             log.log(
                 logging.WARNING if error.status >= 500 and error.status != 501 else logging.DEBUG,
                 "refused id=%s code=%s method=%s path=%r why=%r",
                 *(request_id, error.code, request.method, request.path, str(error)),
             )
+            if isinstance(raised, BlockStoreError) and call is not None and _uses_prefixes(call):
+                withhold_details(error)
+            response = error_document(error)
+        describe_response(record, response)
         response.headers.update(cors_headers)
         response.headers["x-amz-request-id"] = request_id
         response.headers["X-Content-Type-Options"] = "nosniff"
         return response
 
-    async def _dispatch(self, request: HttpRequest) -> HttpResponse:
-        """Parse and authenticate a request, then execute it."""
-        call = parse_s3_request(request, self._domains)
+    async def _dispatch(self, call: S3Request) -> HttpResponse:
+        """Authenticate a request, then execute it."""
+        request = call.request
         if request.method == "OPTIONS":
             return await self._cors.answer_preflight(call)
         if is_form_upload(call):
@@ -250,7 +268,7 @@ class S3Service:
             if (in_bucket := self._bucket_handlers.get(operation)) is None:
                 return await self._store_handlers[operation](call)
             work: Callable[[OpenBucket], Awaitable[HttpResponse]] = partial(in_bucket, call)
-            if question is not None or acls.ACL_HEADER in call.headers:
+            if question is not None or acls.ACL_HEADER in call.headers or (call.key and call.key.prefixes):
                 work = partial(self._check_and_run, operation, call)
             try:
                 response = await self._buckets.use(
@@ -287,7 +305,7 @@ class S3Service:
             await acls.check_upload_acl(
                 call.headers.get(acls.ACL_HEADER, ""), bucket, call.name, self._access
             )
-        return await self._bucket_handlers[operation](call, bucket)
+        return await self._bucket_handlers[operation](call, bucket.seen_by(call.key, call.bucket))
 
     async def _verify(self, call: S3Request, claim: SignatureV4 | SignatureV2 | FormSignature) -> None:
         """Verify a signature, and record its access key in the request."""
@@ -296,6 +314,8 @@ class S3Service:
             raise S3Error(
                 "InvalidAccessKeyId", f"Access key {claim.key[:64]!r} does not exist or was revoked."
             )
+        record = call.request.record
+        record.claimed_key = key.name
         mismatches: list[S3Error] = []
 
         def is_secret(secret: str) -> bool:
@@ -312,7 +332,7 @@ class S3Service:
             raise mismatches[0]
         if isinstance(claim, SignatureV2):
             claim.check_selector(find_selector(call))
-        call.key = key
+        call.key, record.key, record.claimed_key = key, key.name, UNSET
         if not call.query:
             return
         # A presigned URL carries these headers in its signed query.

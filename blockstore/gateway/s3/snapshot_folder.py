@@ -22,7 +22,7 @@ async def locate(bucket: OpenBucket, name: str) -> tuple[str, int]:
     if not name.startswith(FOLDER):
         return name, 0
     snapshot, rest = _split(name)
-    return rest, (await bucket.bucket.at(snapshot)).sequence
+    return rest, await bucket.fetch_sequence(snapshot)
 
 
 async def locate_indexed(bucket: OpenBucket, name: str) -> tuple[OpenBucket, str, int]:

@@ -24,20 +24,25 @@ from blockstore.codec.messages import ABSENT, ChangeKeys, Delete, Entry, KeyMuta
 from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed
 from blockstore.gateway.objects.buckets import BucketCache, OpenBucket
 from blockstore.gateway.objects.form import FormReader
+from blockstore.gateway.objects.reading import stat_object
 from blockstore.gateway.web import error_pages, presigning
 from blockstore.gateway.web.browsing import fetch_info
 from blockstore.gateway.web.error_pages import RouteResult
 from blockstore.gateway.web.layout import WebPage, title_of
-from blockstore.gateway.web.urls import WebPath, text_of
+from blockstore.gateway.web.urls import Query, WebPath, text_of
 from blockstore.gateway.web.viewer import Viewer
 from blockstore.models.bucket import ObjectInfo, check_bucket_name, crc_of_etag, encode_meta, key_of
 from blockstore.models.object_time import with_time
-from blockstore.objects.versions.log import fetch_log
 from blockstore.objects.versions.reading import check_not_marker, object_info_of, ref_of
 from blockstore.runtime.http.messages import HttpRequest, HttpResponse
 
 ACTIONS: Final = ("delete", "restore", "share", "snapshot")
 """The query parameters that select an action on a path in a bucket."""
+
+
+def find_action(web_path: WebPath, query: Query) -> str:
+    """Return the action that the query selects, or "" if there is none."""
+    return "" if web_path.is_tree else next((name for name in ACTIONS if name in query), "")
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,13 +85,13 @@ async def fetch_change(bucket: OpenBucket, web_path: WebPath) -> ObjectChange:
     """
     restored, at, source = None, 0, None
     if web_path.snapshot:
-        snapshot = await bucket.bucket.at(web_path.snapshot)
-        restored, at = await snapshot.stat(web_path.name), snapshot.sequence
+        at = await bucket.fetch_sequence(web_path.snapshot)
+        restored = object_info_of((await stat_object(bucket, web_path.name, at)).entry)
     elif web_path.version:
         source = await fetch_version_entry(bucket.session, ref_of(web_path.name, web_path.version), None)
         check_not_marker(web_path.bucket, source)
         restored = object_info_of(source)
-    newest = (await fetch_log(bucket.session, web_path.name, None, limit=1))[0]
+    newest = (await bucket.fetch_log(web_path.name, limit=1))[0]
     current = newest.info if newest.is_current else None
     if current is None and restored is None:
         raise NotFound(f"object {web_path.name!r}", "object", web_path.name)
@@ -152,7 +157,7 @@ class WebActions:
             return error_pages.PAGE_NOT_FOUND
         if action != "share" and not viewer.may_edit:
             return error_pages.READ_ONLY_KEY
-        return await handler(await self._buckets.find(web_path.bucket))
+        return await handler((await self._buckets.find(web_path.bucket)).seen_by(viewer.key, web_path.bucket))
 
     async def create_bucket(self, request: HttpRequest, viewer: Viewer) -> RouteResult:
         """Ask for a name, or create a bucket with the store's default policy."""
@@ -162,6 +167,7 @@ class WebActions:
             return WebPage("Create a bucket", "new_bucket.html", {})
         name = (await _read_fields(request, "name"))["name"].strip()
         check_bucket_name(name)
+        request.record.bucket = name
         if not viewer.covers(name):
             return error_pages.BUCKET_FORBIDDEN
         await self._store.create_bucket(name)
@@ -208,6 +214,7 @@ async def _take_snapshot(request: HttpRequest, web_path: WebPath, bucket: OpenBu
         return WebPage(f"Take a snapshot of {web_path.bucket}", "new_snapshot.html", context)
     name = (await _read_fields(request, "name"))["name"].strip()
     await bucket.bucket.snapshot(name)
+    request.record.snapshot = name
     return HttpResponse(303, {"Location": web_path.at(name).address()})
 
 

@@ -6,10 +6,11 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final
 
-from blockstore.client.history import choose_snapshot, fetch_snapshots
+from blockstore.client.history import choose_snapshot
 from blockstore.client.versions import (
     fetch_version_page,
     fetch_versioning,
+    format_version_id,
     no_version,
     stamp_of,
 )
@@ -33,7 +34,6 @@ from blockstore.gateway.web.urls import WebPath
 from blockstore.gateway.web.viewer import Viewer
 from blockstore.models.bucket import CommonPrefix, ObjectInfo, name_of, prefix_key
 from blockstore.models.s3_metadata import CONTENT_TYPE
-from blockstore.objects.versions.log import fetch_log
 from blockstore.objects.versions.reading import object_info_of, ref_of
 from blockstore.runtime.http.messages import HttpRequest, HttpResponse
 
@@ -61,7 +61,7 @@ async def fetch_folder(
     reveal nothing about the bucket. Every page costs the same, regardless of its position. A missing bucket
     or snapshot raises NotFound.
     """
-    snapshots = await fetch_snapshots(bucket.session, None)
+    snapshots = await bucket.fetch_snapshots()
     is_versioned = web_path.is_writable and await fetch_versioning(bucket.session, None) is not None
     with_deleted = with_deleted and is_versioned
     at, entries, rest = _sequence(web_path, snapshots), list[Entry | CommonPrefix](), start
@@ -128,7 +128,7 @@ async def fetch_file(bucket: OpenBucket, web_path: WebPath) -> FileDetails:
     text = None
     if media.media_kind_of(media_type) == "other":
         text = media.as_text(await download.read(), is_whole=info.size <= TEXT_BYTES_MAX)
-    versions = await fetch_log(bucket.session, web_path.name, None, SIDEBAR_VERSIONS)
+    versions = await bucket.fetch_log(web_path.name, SIDEBAR_VERSIONS)
     return FileDetails(web_path, info, media_type, text, versions)
 
 
@@ -157,6 +157,8 @@ async def send_file(
     download = await _read_file(bucket, web_path, at, span or FULL_RANGE)
     if span is not None and request.headers.get("if-range", f'"{download.etag}"') != f'"{download.etag}"':
         span, download = None, await _read_file(bucket, web_path, at)  # the file was replaced
+    if download.stamp is not None:
+        request.record.version = format_version_id(download.stamp)
     media_type = media.type_of(web_path.name, download.metadata.get(CONTENT_TYPE, ""))
     headers = file_headers(web_path, media_type, download.etag, is_opened=is_opened)
     if span is None:
@@ -180,7 +182,7 @@ def file_headers(web_path: WebPath, media_type: str, etag: str, *, is_opened: bo
 
 async def _fetch_sequence(bucket: OpenBucket, web_path: WebPath) -> int:
     """Fetch the sequence number of the path's snapshot, or return 0 if it has none."""
-    return _sequence(web_path, await fetch_snapshots(bucket.session, None)) if web_path.snapshot else 0
+    return _sequence(web_path, await bucket.fetch_snapshots()) if web_path.snapshot else 0
 
 
 def _sequence(web_path: WebPath, snapshots: Sequence[SnapshotRecord]) -> int:

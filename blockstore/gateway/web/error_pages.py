@@ -67,6 +67,14 @@ BUCKET_FORBIDDEN: Final = ErrorPage(
 )
 """The response is the same whether or not the bucket exists."""
 
+TREE_FORBIDDEN: Final = ErrorPage(
+    403,
+    "Access denied",
+    "A file tree can be opened only by an `admin` key without limits, or by a key that was created for it.",
+    "An administrator can create one with `blockstore credential create NAME --role read --s3 --tree TREE`.",
+)
+"""The response is the same whether or not the tree exists."""
+
 PREFIX_FORBIDDEN: Final = ErrorPage(
     403,
     "Access denied",
@@ -135,6 +143,10 @@ def failure_of(error: BlockStoreError, viewer: Viewer | None, web_path: WebPath 
         return ErrorPage(503, "The bucket is still being copied", str(error), "Try again later.")
     if isinstance(error, InvalidRequest):
         return ErrorPage(400, "Invalid request", str(error), "Check the name and the address.")
+    has_prefixes = viewer is not None and web_path is not None and viewer.key.prefixes_in(web_path.bucket)
+    if isinstance(error, QuotaExceeded | LimitExceeded) and has_prefixes:  # The figures cover other prefixes.
+        next_step = "Delete files, or ask the administrator for more space."
+        return ErrorPage(507, "The quota is exceeded", "The write would exceed a quota.", next_step)
     if isinstance(error, QuotaExceeded):  # its message concerns only this bucket
         next_step = "Delete files from this bucket, or ask the administrator to raise its quota."
         return ErrorPage(507, "The quota is exceeded", str(error), next_step)

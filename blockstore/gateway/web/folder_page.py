@@ -64,6 +64,8 @@ class UploadOutcome:
     previous: ObjectInfo | None = None
     """The object that previously had this name."""
     error: str = ""
+    version: str | None = None
+    """The ID of the new version, in a versioned bucket."""
 
 
 @dataclass(frozen=True, slots=True)

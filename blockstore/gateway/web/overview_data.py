@@ -22,6 +22,7 @@ from blockstore.devices.reading import fetch_size
 from blockstore.errors import BlockStoreError
 from blockstore.gateway.objects.buckets import OpenBucket
 from blockstore.gateway.objects.public_access import PublicAccess
+from blockstore.gateway.web.hidden_trees import hide_trees
 from blockstore.gateway.web.overview_page import BucketList, Overview, OverviewStats
 from blockstore.gateway.web.urls import WebPath
 from blockstore.gateway.web.viewer import Viewer
@@ -33,21 +34,29 @@ CONCURRENT_QUERIES: Final = 16
 """The number of concurrent queries. A few slow owners do not delay the rest, and no node is flooded."""
 
 
-async def fetch_overview(store: Store, public: PublicAccess) -> Overview:
+async def fetch_overview(store: Store, viewer: Viewer, public: PublicAccess) -> Overview:
     """Return the data for the home page. Raise Unavailable if the control plane does not respond."""
     status = await store.status()
     schedules, backups = await store.schedules(), await store.backup_schedules()
     live = {node.node for node in status.nodes if node.live}
-    served = [volume for volume in status.volumes if volume.owner in live]
+    trees = [WebPath(volume.name, is_tree=True) for volume in status.volumes if volume.kind == "tree"]
+    hidden = {tree.bucket for tree in trees if not viewer.may_open(tree)}
+    served = [volume for volume in status.volumes if volume.owner in live and volume.name not in hidden]
     buckets = [volume for volume in status.volumes if volume.kind == "bucket"]
-    return Overview(status, schedules, backups, *await _fetch_details(store, public, served, buckets))
+    details = await _fetch_details(store, public, served, buckets)
+    return hide_trees(Overview(status, schedules, backups, *details), hidden)
 
 
 async def fetch_bucket_list(store: Store, viewer: Viewer, public: PublicAccess) -> BucketList:
-    """Return the viewer's buckets, with statistics only for those that the key includes entirely."""
+    """Return the viewer's volumes, with details only for the buckets that the key includes entirely."""
     buckets = [view for view in await store.buckets() if viewer.may_open(WebPath(view.name))]
     measured = [view for view in buckets if viewer.covers(view.name)]
-    return BucketList(buckets, *await _fetch_details(store, public, measured, buckets))
+    trees = (
+        [view for view in await store.file_trees() if view.name in viewer.key.trees]
+        if viewer.key.trees
+        else []
+    )
+    return BucketList(buckets, *await _fetch_details(store, public, measured, measured), trees)
 
 
 async def _fetch_details(

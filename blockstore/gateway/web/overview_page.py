@@ -72,11 +72,12 @@ class Overview:
 
 @dataclass(frozen=True, slots=True)
 class BucketList:
-    """The buckets of a restricted key. `stats` and `public` are as in `Overview`."""
+    """The volumes of a restricted key. `stats` and `public` are as in `Overview`."""
 
     buckets: Sequence[VolumeView]
     stats: Mapping[str, OverviewStats]
     public: Mapping[str, str]
+    trees: Sequence[VolumeView] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,14 +214,20 @@ def overview_page(overview: Overview, now: float) -> WebPage:
 
 
 def buckets_page(listed: BucketList, viewer: Viewer) -> WebPage:
-    """Return the home page for a key that is limited to some buckets."""
+    """Return the home page for a key that is limited to some buckets or file trees."""
     rows = [
         _volume_row(view, listed.stats.get(view.name), None, listed.public.get(view.name, ""))
         for view in listed.buckets
     ]
     missing = set(viewer.key.buckets) - {view.name for view in listed.buckets}
     can_create = viewer.may_edit and any(viewer.covers(name) for name in missing)
-    return WebPage("Buckets", "buckets.html", {"buckets": rows, "can_create": can_create})
+    context = {
+        "buckets": rows,
+        "can_create": can_create,
+        "has_buckets": not set(viewer.key.buckets) <= set(viewer.key.trees),
+        "trees": [WebPath(view.name, is_tree=True) for view in listed.trees],
+    }
+    return WebPage("Buckets" if context["has_buckets"] else "File trees", "buckets.html", context)
 
 
 def _health_check_row(check: Fact, now: float) -> HealthCheckRow:

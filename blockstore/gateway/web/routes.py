@@ -13,9 +13,10 @@ from functools import cache, partial
 from importlib import resources
 from typing import Final
 
+from msgspec import UNSET
+
 from blockstore.api.store import Store
 from blockstore.client.acting_key import acting_for
-from blockstore.client.history import fetch_snapshots
 from blockstore.errors import BlockStoreError
 from blockstore.gateway.objects.access_keys import AccessKeyCache
 from blockstore.gateway.objects.buckets import BucketCache, OpenBucket
@@ -23,18 +24,19 @@ from blockstore.gateway.objects.form import FormReader
 from blockstore.gateway.objects.public_access import PublicAccess
 from blockstore.gateway.objects.upload_buffer import UploadBudget
 from blockstore.gateway.web import error_pages, security
-from blockstore.gateway.web.actions import ACTIONS, WebActions
+from blockstore.gateway.web.actions import WebActions, find_action
 from blockstore.gateway.web.browsing import fetch_file, fetch_folder, send_file
-from blockstore.gateway.web.error_pages import RouteResult, failure_of
+from blockstore.gateway.web.error_pages import ErrorPage, RouteResult, failure_of
 from blockstore.gateway.web.file_page import file_page
 from blockstore.gateway.web.folder_page import folder_page, outcomes_page, snapshots_page
 from blockstore.gateway.web.layout import WebPage, load_templates, render_page
 from blockstore.gateway.web.overview_data import fetch_bucket_list, fetch_overview
 from blockstore.gateway.web.overview_page import buckets_page, overview_page
 from blockstore.gateway.web.presigning import S3Location
+from blockstore.gateway.web.request_records import describe_request, describe_uploads
 from blockstore.gateway.web.tree_browsing import show_tree
 from blockstore.gateway.web.uploading import FormUpload
-from blockstore.gateway.web.urls import BUCKETS, TREES, Query, WebPath, parse_query, parse_web_path, text_of
+from blockstore.gateway.web.urls import Query, WebPath, is_volume_path, parse_query, parse_web_path, text_of
 from blockstore.gateway.web.versions_page import fetch_versions_page
 from blockstore.gateway.web.viewer import Viewer
 from blockstore.runtime.http.messages import HttpRequest, HttpResponse
@@ -64,8 +66,10 @@ class WebUi:
     async def respond(self, request: HttpRequest) -> HttpResponse:
         """Handle a request. Store errors become error pages, and `HttpDisconnect` propagates."""
         if request.path in _STATIC_FILES and request.method in _READING:
+            request.record.operation = "StaticFile"
             headers = {"Content-Type": _STATIC_FILES[request.path], "Cache-Control": "max-age=3600"}
             return HttpResponse(200, security.SECURITY_HEADERS | headers, _read_static_file(request.path))
+        describe_request(request)
         viewer = None
         try:
             viewer = await self._authenticate(request)
@@ -73,6 +77,8 @@ class WebUi:
                 result = error_pages.LOG_IN if viewer is None else await self._route(request, viewer)
         except BlockStoreError as error:
             result = failure_of(error, viewer)
+        if isinstance(result, ErrorPage) and not request.record.error:
+            request.record.error = result.title
         response = _response_of(result, viewer)
         response.headers |= security.SECURITY_HEADERS
         return response
@@ -82,11 +88,16 @@ class WebUi:
         if (login := security.parse_basic_auth(request.headers)) is None:
             return None
         name, secret = login
-        key = await self._keys.find(name)
-        if key is None or not await self._keys.confirm_secret(
+        key, record = await self._keys.find(name), request.record
+        if key is None:
+            record.error = "InvalidAccessKeyId"
+            return None
+        record.claimed_key = key.name
+        if not await self._keys.confirm_secret(
             key, lambda valid: hmac.compare_digest(valid.encode(), secret.encode())
         ):
             return None
+        record.key, record.claimed_key = key.name, UNSET
         return Viewer(replace(key, secret=secret))
 
     async def _route(self, request: HttpRequest, viewer: Viewer) -> RouteResult:
@@ -94,7 +105,7 @@ class WebUi:
         if request.method == "POST" and not security.is_same_origin(request.headers):
             return error_pages.CROSS_SITE
         query = parse_query(request.query)
-        if request.path.startswith((BUCKETS, TREES)) and request.path not in (BUCKETS, TREES):
+        if is_volume_path(request.path):
             return await self._route_volume(request, viewer, parse_web_path(request.path, query), query)
         if request.path == b"/new-bucket" and request.method in (*_READING, "POST"):
             return await self._actions.create_bucket(request, viewer)
@@ -110,7 +121,7 @@ class WebUi:
     async def _home_page(self, viewer: Viewer) -> WebPage:
         """Build the store overview, or only a bucket list for a restricted viewer."""
         if viewer.sees_everything:
-            return overview_page(await fetch_overview(self._store, self._public), time.time())
+            return overview_page(await fetch_overview(self._store, viewer, self._public), time.time())
         return buckets_page(await fetch_bucket_list(self._store, viewer, self._public), viewer)
 
     async def _route_volume(
@@ -118,9 +129,11 @@ class WebUi:
     ) -> RouteResult:
         """Check access to the path, then show it, run an action on it or accept an upload."""
         if not viewer.may_open(web_path):
-            has_bucket = not web_path.is_tree and viewer.may_open(WebPath(web_path.bucket))
+            if web_path.is_tree:
+                return error_pages.TREE_FORBIDDEN
+            has_bucket = viewer.may_open(WebPath(web_path.bucket))
             return error_pages.PREFIX_FORBIDDEN if has_bucket else error_pages.BUCKET_FORBIDDEN
-        action = "" if web_path.is_tree else next((name for name in ACTIONS if name in query), "")
+        action = find_action(web_path, query)
         takes_forms = bool(action) or (web_path.is_writable and not web_path.is_file)
         if request.method not in _READING and not (request.method == "POST" and takes_forms):
             return error_pages.wrong_method("GET, HEAD, POST" if takes_forms else "GET, HEAD")
@@ -141,8 +154,12 @@ class WebUi:
         if not viewer.may_edit:
             return error_pages.READ_ONLY_KEY
         form = FormReader(request.headers.get("content-type", ""), request.read)
-        bucket = await self._buckets.find(web_path.bucket)
-        outcomes = await FormUpload(bucket, self._upload_budget, web_path, viewer, form).run()
+        bucket = (await self._buckets.find(web_path.bucket)).seen_by(viewer.key, web_path.bucket)
+        upload = FormUpload(bucket, self._upload_budget, web_path, viewer, form)
+        try:
+            outcomes = await upload.run()
+        finally:  # The files before a disconnect are stored.
+            describe_uploads(request.record, web_path.bucket, upload.outcomes)
         try:
             page = folder_page(await fetch_folder(bucket, viewer, web_path), viewer, outcomes)
         except BlockStoreError:  # the user still needs to see the upload results
@@ -154,6 +171,7 @@ async def _show(
     request: HttpRequest, viewer: Viewer, web_path: WebPath, query: Query, bucket: OpenBucket
 ) -> RouteResult:
     """Return the download, file page, snapshot list or folder page for the request."""
+    bucket = bucket.seen_by(viewer.key, web_path.bucket)
     if web_path.is_file and ("open" in query or "download" in query):
         return await send_file(bucket, web_path, request, is_opened="open" in query)
     if web_path.is_file and "versions" in query:
@@ -161,7 +179,7 @@ async def _show(
     if web_path.is_file:
         return file_page(await fetch_file(bucket, web_path))
     if "states" in query:
-        return snapshots_page(web_path, await fetch_snapshots(bucket.session, None))
+        return snapshots_page(web_path, await bucket.fetch_snapshots())
     find, start = text_of(query.get("find", b"")), query.get("from", b"")
     folder = await fetch_folder(bucket, viewer, web_path, find, start, with_deleted="deleted" in query)
     return folder_page(folder, viewer)

@@ -6,8 +6,9 @@ shows no response until it has sent everything.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
+from blockstore.client.versions import format_version_id
 from blockstore.codec.messages import ABSENT, ANY
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, PreconditionFailed
 from blockstore.gateway.objects.buckets import OpenBucket
@@ -38,16 +39,18 @@ class FormUpload:
     folder: WebPath
     viewer: Viewer
     form: FormReader
+    outcomes: list[UploadOutcome] = field(default_factory=list)
+    """The results so far."""
 
     async def run(self) -> list[UploadOutcome]:
         """Store the files and return the result of each. Raise InvalidRequest if the form has none."""
-        outcomes: list[UploadOutcome] = []
+        outcomes = self.outcomes
         try:
             await self._take_all(outcomes)
         except BrokenForm as error:
             if not outcomes:
                 raise
-            outcomes.append(UploadOutcome("Remaining files", 400, error=f"{error} {error.next_step}"))
+            return [*outcomes, UploadOutcome("Remaining files", 400, error=f"{error} {error.next_step}")]
         if not outcomes:
             raise BrokenForm("No file was selected.")
         return outcomes
@@ -103,11 +106,13 @@ class FormUpload:
         metadata = {CONTENT_TYPE: media.type_of(name, part.media_type)}
         try:
             expected = ANY if may_replace else ABSENT
-            await write_object(self.bucket, self.budget, name, read, metadata, expected=expected)
+            _, stamp = await write_object(self.bucket, self.budget, name, read, metadata, expected=expected)
         except PreconditionFailed:
             message = "Another client created a file with this name during the upload. Upload the file again."
             return UploadOutcome(name, 409, previous=await self._try_stat(name), error=message)
-        return UploadOutcome(name, 200, n_bytes, previous)
+        return UploadOutcome(
+            name, 200, n_bytes, previous, version=format_version_id(stamp) if stamp else None
+        )
 
     async def _try_stat(self, name: str) -> ObjectInfo | None:
         """Fetch the object's info, or return None if it does not exist."""

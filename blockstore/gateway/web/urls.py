@@ -109,6 +109,11 @@ def parse_query(query: str) -> Query:
     return {name: unquote_to_bytes(value.replace("+", " ")) for name, _, value in pairs}
 
 
+def is_volume_path(path: bytes) -> bool:
+    """Return True if the URL's path lies in a bucket or file tree."""
+    return path.startswith((BUCKETS, TREES)) and path not in (BUCKETS, TREES)
+
+
 def parse_web_path(path: bytes, query: Query) -> WebPath:
     """Parse a URL below `/b/` or `/t/`. Raise InvalidRequest if it contains an invalid name."""
     is_tree = path.startswith(TREES)

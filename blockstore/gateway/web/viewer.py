@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from urllib.parse import quote
 
 from blockstore.client.access_keys import AccessKey
-from blockstore.gateway.objects.permissions import find_refusal
+from blockstore.gateway.objects.permissions import find_refusal, may_read_tree
 from blockstore.gateway.web.urls import WebPath
 
 
@@ -29,7 +29,7 @@ class Viewer:
 
     @property
     def sees_everything(self) -> bool:
-        """Whether the viewer's access key is not restricted to particular buckets."""
+        """Whether the viewer's access key is not restricted to particular buckets or file trees."""
         return not self.key.buckets
 
     @property
@@ -49,7 +49,7 @@ class Viewer:
     def may_open(self, web_path: WebPath) -> bool:
         """Return True if the key includes the path, or if the path is a folder above one of its prefixes."""
         if web_path.is_tree:
-            return self.sees_everything
+            return may_read_tree(self.key, web_path.bucket)
         if web_path.is_file:
             return self.covers(web_path.bucket, web_path.name)
         return bool(self.visible_prefixes(web_path.bucket, web_path.name))

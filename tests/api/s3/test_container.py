@@ -30,7 +30,7 @@ def test_restarts_keep_the_data_and_follow_the_key(tmp_path):
         assert store.access_key("first").secret == "second-secret"
     options = {"S3_PUBLIC_BUCKETS": "www", "MINIO_DOMAIN": "s3.test", "S3_ALLOW_PUBLIC_POLICIES": "true"}
     arguments = prepare_server(data, KEY | {"S3_ACCESS_KEY": "Second"} | options)
-    assert {"--public=www", "--domain=s3.test", "--allow-public-policies"} <= set(arguments)
+    assert {"--public=www", "--domain=s3.test", "--allow-public-policies", "--access-log=-"} <= set(arguments)
     with blockstore.open(data / "store") as store:
         assert [view.name for view in store.buckets()] == ["one", "two", "www"]
         assert store.bucket("two").get("x") == b"1"

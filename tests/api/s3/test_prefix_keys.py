@@ -6,9 +6,11 @@ import base64
 from contextlib import closing
 
 import pytest
+from botocore.exceptions import ClientError
 
 from tests.support.s3.forms import post_form, presign
 from tests.support.s3.harness import client, raises_s3_error
+from tests.support.s3.snapshots import time_name
 
 OUTSIDE = ["a", "in", "in.", "in0", "out/x"]
 
@@ -28,8 +30,14 @@ def limited(store, port, name):
         yield opened
 
 
-@pytest.mark.parametrize("folder", ["", ".snapshots/monday/"])
-def test_no_listing_parameter_leads_outside(limited, name, folder):
+@pytest.fixture
+def monday(bucket, name):
+    return f".snapshots/{time_name(bucket.snapshots(), 'monday')}/"
+
+
+@pytest.mark.parametrize("in_snapshot", [False, True])
+def test_no_listing_parameter_leads_outside(limited, name, monday, in_snapshot):
+    folder = monday if in_snapshot else ""
     prefix = f"{folder}in/"
     for position in ("", "a", "in", "in/a", "in0", "z", ".snapshots/", f"{folder}a", f"{folder}out/"):
         token = base64.urlsafe_b64encode(position.encode()).decode()
@@ -49,18 +57,67 @@ def test_no_listing_parameter_leads_outside(limited, name, folder):
     assert base64.urlsafe_b64decode(page.get("NextContinuationToken", "")).decode() == ""
 
 
-def test_wider_listings_are_refused(limited, name):
-    for prefix in ("", "in", ".snapshots/", ".snapshots/monday", ".snapshots/monday/", ".snapshots/in/"):
+def test_wider_listings_are_refused(limited, name, monday):
+    for prefix in ("", "in", monday[:-1], monday, ".snapshots/in/"):
         with raises_s3_error("AccessDenied"):
             limited.list_objects_v2(Bucket=name, Prefix=prefix, Delimiter="/")
+    for delimiter in ("", "x", "//"):
+        with raises_s3_error("AccessDenied"):
+            limited.list_objects_v2(Bucket=name, Prefix=".snapshots/", Delimiter=delimiter)
 
 
-def test_copies_and_snapshots_stay_inside(limited, bucket, name):
-    limited.copy_object(Bucket=name, Key="in/restored", CopySource=f"{name}/.snapshots/monday/in/a")
+def test_snapshots_are_listed_and_chosen_by_their_times(limited, bucket, name, monday):
+    bucket.put("in/a", b"new")
+    bucket.snapshot("a-later-one")
+    pages = limited.get_paginator("list_objects_v2").paginate(
+        Bucket=name, Prefix=".snapshots/", Delimiter="/", MaxKeys=1
+    )
+    folders = [entry["Prefix"] for page in pages for entry in page["CommonPrefixes"]]
+    assert folders[0] == monday
+    contents = [limited.get_object(Bucket=name, Key=f"{folder}in/a")["Body"].read() for folder in folders]
+    assert contents == [b"in/a", b"new"]
+
+
+def test_guessed_snapshot_name_is_not_confirmed(limited, name):
+    def responses(snapshot):
+        key = f".snapshots/{snapshot}/in/a"
+        for request in (
+            lambda: limited.get_object(Bucket=name, Key=key),
+            lambda: limited.get_object_acl(Bucket=name, Key=key),
+            lambda: limited.get_object_tagging(Bucket=name, Key=key),
+            lambda: limited.get_object_retention(Bucket=name, Key=key),
+            lambda: limited.get_object_attributes(Bucket=name, Key=key, ObjectAttributes=["ETag"]),
+            lambda: limited.copy_object(Bucket=name, Key="in/copy", CopySource=f"{name}/{key}"),
+        ):
+            with pytest.raises(ClientError) as raised:
+                request()
+            yield str(raised.value.response["Error"]).replace(snapshot, "")
+        assert "Contents" not in limited.list_objects_v2(Bucket=name, Prefix=key)
+        assert "Versions" not in limited.list_object_versions(Bucket=name, Prefix=key)
+
+    assert list(responses("monday")) == list(responses("sunday"))
+
+
+@pytest.mark.parametrize("quota", [{"bytes": 25}, {"objects": 7}])
+def test_quota_errors_have_no_figures(s3, limited, bucket, name, quota):
+    bucket.set_quota(**quota)
+
+    def has_figures(request, **options):
+        with pytest.raises(ClientError, match="QuotaExceeded") as raised:
+            request(Bucket=name, Key="in/new", **options)
+        return any(map(str.isdigit, raised.value.response["Error"]["Message"]))
+
+    assert has_figures(s3.put_object, Body=bytes(100))
+    assert not has_figures(limited.put_object, Body=bytes(100))
+    assert not has_figures(limited.copy_object, CopySource=f"{name}/in/b/c")
+
+
+def test_copies_and_snapshots_stay_inside(limited, bucket, name, monday):
+    limited.copy_object(Bucket=name, Key="in/restored", CopySource=f"{name}/{monday}in/a")
     assert bucket.get("in/restored") == b"in/a"
     upload = {"Bucket": name, "Key": "in/copy"}
     upload["UploadId"] = limited.create_multipart_upload(**upload)["UploadId"]
-    for source in ("out/x", ".snapshots/monday/out/x", ".snapshots/in/a"):
+    for source in ("out/x", f"{monday}out/x", ".snapshots/in/a"):
         with raises_s3_error("AccessDenied"):
             limited.get_object(Bucket=name, Key=source)
         with raises_s3_error("AccessDenied"):
@@ -119,5 +176,6 @@ def test_form_cannot_widen_its_key(limited, port, bucket, name):
 def test_restoring_from_a_snapshot_keeps_tags(limited, bucket, name):
     limited.put_object(Bucket=name, Key="in/a", Tagging="a=1")
     bucket.snapshot("tuesday")
-    limited.copy_object(Bucket=name, Key="in/a", CopySource=f"{name}/.snapshots/tuesday/in/a")
+    tuesday = time_name(bucket.snapshots(), "tuesday")
+    limited.copy_object(Bucket=name, Key="in/a", CopySource=f"{name}/.snapshots/{tuesday}/in/a")
     assert limited.get_object_tagging(Bucket=name, Key="in/a")["TagSet"] == [{"Key": "a", "Value": "1"}]

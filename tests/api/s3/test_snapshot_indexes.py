@@ -15,6 +15,7 @@ from blockstore.gateway.objects import access_keys, snapshot_indexes
 from blockstore.ids import MiB
 from tests.support.s3 import harness
 from tests.support.s3.harness import PUBLIC, client, raises_s3_error, send
+from tests.support.s3.snapshots import time_name
 from tests.support.waiting import LIMIT_SECONDS, NEVER_SECONDS, wait_until
 
 FOLDER = ".snapshots/monday/"
@@ -149,10 +150,13 @@ def test_limited_and_revoked_keys(store, port, bucket, warm, owner_requests, mon
     name = warm(fill(bucket))
     limited = store.create_access_key("limited", "read", buckets=[name], prefixes=[(name, "in/")])
     foreign = store.create_access_key("foreign", "read", buckets=[store.create_bucket("other").name])
+    by_time = f".snapshots/{time_name(bucket.snapshots(), 'monday')}/"
     with closing(client(port, limited)) as inside, closing(client(port, foreign)) as outside:
-        assert get(inside, name, "in/a") == OBJECTS["in/a"]
-        page = inside.list_objects_v2(Bucket=name, Prefix=f"{FOLDER}in/", MaxKeys=3)
+        assert inside.get_object(Bucket=name, Key=f"{by_time}in/a")["Body"].read() == OBJECTS["in/a"]
+        page = inside.list_objects_v2(Bucket=name, Prefix=f"{by_time}in/", MaxKeys=3)
         assert (page["KeyCount"], page["IsTruncated"], owner_requests) == (3, False, [])
+        with raises_s3_error("NoSuchKey"):
+            get(inside, name, "in/a")
         for caller, path in ((inside, "out"), (inside, "in"), (outside, "in/a")):
             with raises_s3_error("AccessDenied"):
                 get(caller, name, path)

@@ -45,7 +45,7 @@ def list_routes(name: str):
     yield "GET", "/new-bucket", EVERYONE - {"read"}
     yield "POST", "/new-bucket", EDITORS
     for route in ("/", "/?states", "/file", "/file?download", "@then/file?open"):
-        yield "GET", f"/t/{name}-tree{route}", UNRESTRICTED
+        yield "GET", f"/t/{name}-tree{route}", {"admin"}
 
 
 def build_body(admin, url: str, new_name: str) -> bytes:
@@ -90,14 +90,16 @@ def test_routes_admit_exactly_the_entitled_keys(served, editor, name, kind):
             len(await served.store.buckets()),
         )
 
-    for number, (method, url, allowed) in enumerate(list_routes(name)):
+    for number, (method, named_url, allowed) in enumerate(list_routes(name)):
         if kind == "cross-site" and method == "GET":
             continue
-        before = served.do(fetch_state)
+        before, url = served.do(fetch_state), named_url
+        if kind == "prefix":
+            url = url.replace("@then", f"@{served.time_of(buckets[0], 'then')}")
         if method == "GET":
             status = client.get(url, headers).status
         else:
-            status = client.post(url, build_body(editor, url, f"{name}-{number}"), headers).status
+            status = client.post(url, build_body(editor, named_url, f"{name}-{number}"), headers).status
         assert status in ((200, 303) if kind in allowed else (401,) if kind == "no-key" else (403,)), (
             method,
             url,
@@ -111,10 +113,11 @@ def test_prefix_key_lists_only_its_prefixes(served, name, monkeypatch, page_name
     monkeypatch.setattr(browsing, "PAGE_NAMES", page_names)
     own = ["a/b/1", "a/b/2", "a/c/d/1", "a/log", "a/log-1", "a/log-2/x", "z"]
     hidden = ["SECRET", "a/SECRET", "a/bSECRET", "a/c/SECRET", "a/loSECRET", "a/mSECRET/x", "ySECRET/x"]
-    served.do(served.bucket(name, dict.fromkeys(own + hidden, b"x" * 111)).snapshot, "then")
-    prefixes = ["a/b/", "a/b/1", "a/c/d/", "a/log", "z"]
+    bucket = served.bucket(name, dict.fromkeys(own + hidden, b"x" * 111))
+    served.do(bucket.snapshot, "SECRET")
+    prefixes = ["a/b/", "a/b/1*", "a/c/d/", "a/log*", "z*"]
     client = served.login(name, "read", prefixes=[(name, prefix) for prefix in prefixes])
-    for root in (f"/b/{name}/", f"/b/{name}@then/"):
+    for root in (f"/b/{name}/", f"/b/{name}@{served.time_of(bucket, 'SECRET')}/"):
         pending, files = [root], []
         while pending:
             page = client.get(pending.pop())
@@ -145,6 +148,45 @@ def test_prefix_key_uploads_only_within_its_prefix(served, name):
     assert "77 B" not in page.text
     assert client.upload(f"/b/{name}/", {"a": b""}, into="out").status == 403
     assert served.contents(bucket) == {"taken": b"x" * 77, "in/a": b"1"}
+
+
+@pytest.mark.parametrize("is_versioned", [False, True])
+def test_prefix_key_sees_snapshots_only_by_their_times(served, name, is_versioned):
+    bucket = served.bucket(name, {"in/a": b"first"})
+    if is_versioned:
+        served.do(bucket.set_versioning)
+    served.do(bucket.snapshot, "SECRET-1")
+    served.do(bucket.put, "in/a", b"second")
+    served.do(bucket.snapshot, "SECRET-2")
+    client = served.login(name, "edit", prefixes=[(name, "in/")])
+    pending, seen = ["/", f"/b/{name}/in/?states"], set()
+    while pending:
+        seen.add(url := pending.pop())
+        page = client.get(url)
+        assert page.status == 200, url
+        assert "SECRET" not in f"{page.headers}{page.body}", url
+        links = {link["href"] for link in page.all("a") if link["href"].startswith("/b/")}
+        pending += links - seen - {*pending}
+    first = f"/b/{name}@{served.time_of(bucket, 'SECRET-1')}/in/a"
+    assert f"{first}?restore" in seen
+    for url in (f"{first}?share", f"{first}?restore"):
+        options = {"lifetime": "3600"} if url.endswith("share") else {}
+        result = client.confirm(client.get(url), **options)
+        assert (result.status, b"SECRET" in result.body) == (200, False)
+    assert served.contents(bucket) == {"in/a": b"first"}
+    for rest in ("", "?states", "a", "a?download", "a?restore", "a?share", "a?versions"):
+        right, wrong = (client.get(f"/b/{name}@SECRET-{n}/in/{rest}").body for n in (1, 3))
+        assert right == wrong.replace(b"SECRET-3", b"SECRET-1"), rest
+
+
+def test_quota_error_has_no_figures_for_a_prefix_key(served, editor, name):
+    served.do(served.bucket(name, {"out": b"x" * 677}).set_quota, bytes=789)
+    client = served.login(name, "edit", prefixes=[(name, "in/")])
+    whole, limited = (user.upload(f"/b/{name}/in/", {"a": b"x" * 200}) for user in (editor, client))
+    assert whole.status == limited.status == 507
+    assert [(figure in whole.text, figure in limited.text) for figure in ("677", "789")] == [
+        (True, False)
+    ] * 2
 
 
 def test_sizes_are_shown_only_for_whole_buckets(served, editor, name):

@@ -163,8 +163,9 @@ def test_presigned_urls_download_exactly_the_shared_file(served, editor, name):
         assert download(served, url) == (200, odd.encode())
     served.do(bucket.snapshot, "then")
     served.do(bucket.delete, "#1")
-    guest = served.login("sharer", "read", prefixes=[(name, "#")])
-    url = share(guest, address(name, "#1", "share", "then"), origin="HTTPS://S3.test:443/", lifetime="604800")
+    guest = served.login("sharer", "read", prefixes=[(name, "#*")])
+    then = served.time_of(bucket, "then")
+    url = share(guest, address(name, "#1", "share", then), origin="HTTPS://S3.test:443/", lifetime="604800")
     assert url.startswith("https://s3.test/")
     assert parse_qs(urlsplit(url).query)["X-Amz-Expires"] == ["604800"]
     assert guest.secret not in url

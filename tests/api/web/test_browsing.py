@@ -26,13 +26,13 @@ def walk(client, address):
         yield from walk(client, below)
 
 
-def test_overview_shows_entire_store(served, editor):
+def test_overview_shows_entire_store(served):
     store = served.store
     served.do(served.bucket("photos", {"a": b"1", "b": b"2"}).snapshot, "monday")
     served.do(store.create_file_tree, "home")
     served.do(store.create_block_device, "vm1", 20 * GiB)
     served.do(store.set_schedule, "vm1", "daily=7", at="02:30", zone="Europe/Berlin")
-    page = editor.get("/")
+    page = served.login("root", "admin").get("/")
     assert "/b/photos/" in page.links("bucket")
     for phrase in ("All data is", "Node 1", "Disk 1", "home", "20.0 GiB", "daily=7", "daily at 02:30"):
         assert phrase in page.text

@@ -24,6 +24,7 @@ from blockstore.errors import Unavailable
 from blockstore.gateway.objects.bucket_settings import BucketSettingsCache
 from blockstore.gateway.objects.buckets import BucketCache
 from blockstore.gateway.objects.public_access import POLICY_SETTING, PublicAccess
+from blockstore.gateway.web.hidden_trees import hide_trees
 from blockstore.gateway.web.layout import render_page, shown
 from blockstore.gateway.web.overview_page import Overview, OverviewStats, overview_page
 from blockstore.ids import GiB
@@ -62,6 +63,24 @@ def render_overview_text(
     page = overview_page(Overview(status, schedules, backups, figures or {}), NOW)
     main = render_page(page, None, NOW).decode().partition('<main id="main">')[2].partition("</main>")[0]
     return " ".join(re.sub("<[^>]*>", " ", main).split())
+
+
+def test_errors_about_hidden_trees_are_withheld():
+    report = MirrorReport(NOW, "mirror", error="SECRET")
+    checks = (
+        Fact("mirror-diverged", "warning", "Snapshot 'SECRET' of volume 'home'", 0.0, "", "", "SECRET"),
+        Fact("backup-failed", "warning", "It failed: SECRET", 0.0, "", "", ""),
+        Fact("node-down", "warning", "Node 3 is down.", 0.0, "", "", "", subject="3"),
+    )
+    status = Status(
+        "c", 1, 1, 1, (), (), checks, checks[0].what, 1,
+        mirrors=(MirrorView("home", 1, "tree", "berlin", "home", 10.0, 0.0, report, HOUR),),
+        backup_outcomes=(BackupOutcome("/backups", "", "failed", "SECRET", NOW, 0.0, False),),
+    )  # fmt: skip
+    page = render_page(overview_page(hide_trees(Overview(status, (), (), {}), {"home"}), NOW), None, NOW)
+    assert b"SECRET" not in page
+    assert b"Node 3 is down." in page
+    assert b"backup-failed" in page
 
 
 def test_a_mirror_is_shown_with_its_lag_and_error():

@@ -63,7 +63,7 @@ def test_errors_name_nodes_only_for_unscoped_keys(served, editor, name, monkeypa
         raise Unavailable("Node 3 does not answer.")
 
     served.bucket(name)
-    monkeypatch.setattr("blockstore.gateway.web.browsing.fetch_snapshots", fail)
+    monkeypatch.setattr("blockstore.gateway.objects.buckets.fetch_snapshots", fail)
     unscoped, scoped = (
         client.get(f"/b/{name}/") for client in (editor, served.login("visitor", "read", [name]))
     )

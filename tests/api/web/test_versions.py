@@ -60,7 +60,7 @@ def test_prefix_key_sees_only_its_deleted_files(served, name, monkeypatch, page_
     bucket = served.bucket(name, dict.fromkeys(names, b"x"))
     served.do(bucket.set_versioning)
     served.do(bucket.delete_many, names)
-    client = served.login(name, "read", prefixes=[(name, prefix) for prefix in ("a/b/", "a/log", "z")])
+    client = served.login(name, "read", prefixes=[(name, prefix) for prefix in ("a/b/", "a/log*", "z*")])
     pending, files = [f"/b/{name}/?deleted"], []
     while pending:
         page = client.get(pending.pop())

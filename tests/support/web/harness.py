@@ -16,6 +16,7 @@ import trio
 
 from blockstore import aio
 from blockstore.gateway.s3_server import S3GatewayConfig, serve_s3
+from tests.support.s3.snapshots import time_name
 
 BOUNDARY = "----FormBoundary7MA4YWxkTrZu0gW"
 FORM = f"multipart/form-data; boundary={BOUNDARY}"
@@ -79,8 +80,8 @@ class WebUiServer:
 
         return trio.from_thread.run(call, trio_token=self.token)
 
-    def login(self, name: str, role: str, buckets=(), prefixes=()) -> WebUiClient:
-        key = self.do(self.store.create_access_key, name, role, buckets=buckets, prefixes=prefixes)
+    def login(self, name: str, role: str, buckets=(), prefixes=(), **scope) -> WebUiClient:
+        key = self.do(self.store.create_access_key, name, role, buckets=buckets, prefixes=prefixes, **scope)
         return WebUiClient(self, name, key.secret)
 
     def bucket(self, name: str, objects: dict[str, bytes] | None = None) -> aio.Bucket:
@@ -91,6 +92,10 @@ class WebUiServer:
         if objects:
             self.do(batch.commit)
         return bucket
+
+    def time_of(self, bucket: aio.Bucket, snapshot: str) -> str:
+        """Return the name under which a key for a prefix sees a snapshot."""
+        return time_name(self.do(bucket.snapshots), snapshot)
 
     def contents(self, bucket: aio.Bucket) -> dict[str, bytes]:
         async def read():
@@ -161,7 +166,7 @@ def form(files: dict[str, bytes], **fields: str) -> bytes:
 
 
 @contextmanager
-def serve(location, **options) -> Iterator[WebUiServer]:
+def serve(location, access_log=None, **options) -> Iterator[WebUiServer]:
     ready: Future[WebUiServer] = Future()
     ended: Future[None] = Future()
     stop = trio.Event()
@@ -170,7 +175,8 @@ def serve(location, **options) -> Iterator[WebUiServer]:
         async with aio.open(location, **options) as store:
             s3, web = (socket.create_server(("127.0.0.1", 0)) for _ in range(2))
             port = web.getsockname()[1]
-            async with serve_s3(store, S3GatewayConfig(s3, web, public=(PUBLIC,), allows_policies=True)):
+            config = S3GatewayConfig(s3, web, public=(PUBLIC,), allows_policies=True, access_log=access_log)
+            async with serve_s3(store, config):
                 ready.set_result(
                     WebUiServer(store, port, trio.lowlevel.current_trio_token(), s3.getsockname()[1])
                 )

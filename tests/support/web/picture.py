@@ -47,7 +47,7 @@ def main() -> None:
         with blockstore.connect(cluster.location, credentials=cluster.credentials) as store:
             fill(store)
         with serve(cluster.location, credentials=cluster.credentials) as served, launched() as browser:
-            client = served.login("anna", "edit")
+            client = served.login("anna", "admin")
             if gallery is None:
                 PICTURE.write_bytes(picture(browser, client))
             else:

@@ -66,16 +66,18 @@ def test_unusual_names_are_shared_deleted_and_restored(served, page, name):
     assert served.contents(bucket) == objects
 
 
-def test_file_tree_is_browsed_and_downloaded(served, page, name):
+def test_file_tree_is_browsed_and_downloaded(served, browser, name):
     tree = served.do(served.store.create_file_tree, name)
     served.do(tree.mkdir, "/anna")
     served.do(tree.write, "/anna/todo.txt", b"old")
     served.do(tree.snapshot, "monday")
     served.do(tree.write, "/anna/todo.txt", b"new")
-    page.goto("/")
-    select(page, name, "anna", "monday", "todo.txt")
-    assert page.inner_text("pre") == "old"
-    select(page, "View the current version")
-    with page.expect_download() as download:
-        page.get_by_role("link", name="Download").click()
-    assert download.value.path().read_bytes() == b"new"
+    with window(browser, served.login(name, "read", trees=[name]), java_script_enabled=False) as context:
+        page = context.new_page()
+        page.goto("/")
+        select(page, name, "anna", "monday", "todo.txt")
+        assert page.inner_text("pre") == "old"
+        select(page, "View the current version")
+        with page.expect_download() as download:
+            page.get_by_role("link", name="Download").click()
+        assert download.value.path().read_bytes() == b"new"

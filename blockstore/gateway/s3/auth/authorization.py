@@ -117,11 +117,17 @@ def check_permission(
     """
     if name is not None and name.startswith(FOLDER):
         # Data deleted from a public bucket must not stay public, so its snapshots require a key.
-        name = strip_snapshot(name)
+        name = None if _lists_only_snapshots(operation, call) else strip_snapshot(name)
     elif operation.role == "anybody" and bucket in public:
         return
     if refusal := find_refusal(call.key, operation.api_name, operation.role, bucket, name):
         raise S3Error("AccessDenied", refusal)
+
+
+def _lists_only_snapshots(operation: S3Operation, call: S3Request) -> bool:
+    """Return True for a listing of the snapshots themselves, which shows a key for a prefix their times."""
+    is_listing = operation in (S3Operation.LIST_OBJECTS, S3Operation.LIST_OBJECTS_2)
+    return is_listing and (call.query.get("prefix"), call.query.get("delimiter")) == (FOLDER, "/")
 
 
 def _needs(

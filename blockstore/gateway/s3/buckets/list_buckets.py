@@ -40,6 +40,7 @@ async def list_buckets(call: S3Request, store: Store) -> HttpResponse:
         if view.name.startswith(prefix)
         and view.name.encode() > after
         and (not allowed or view.name in allowed)
+        and view.name not in call.key.trees
     ]
     page, region = rest[:n_max], leaf("BucketRegion", REGION)
     entries = (

@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from typing import Final
 from urllib.parse import quote
 
-from blockstore.client.history import fetch_snapshots
 from blockstore.client.versions import stamp_of
 from blockstore.codec.messages import Entry, ListKeys
 from blockstore.codec.versions import Stamp
@@ -205,7 +204,7 @@ async def _open_snapshots(bucket: OpenBucket, prefix: str) -> tuple[OpenBucket, 
     """Return the bucket to list, and the sequences by name of the snapshots that `prefix` may reach."""
     name, slash, _ = prefix.removeprefix(FOLDER).partition("/")
     if not slash:
-        records = await fetch_snapshots(bucket.session, None)
+        records = await bucket.fetch_snapshots()
         return bucket, {record.name: record.sequence for record in records}
     try:
         bucket, at = await bucket.open_snapshot(name)

@@ -87,6 +87,7 @@ async def open_source(
 
     async def read(origin: OpenBucket) -> ObjectDownload:
         call.check_policy_bucket(bucket, origin.session.volume)
+        origin = origin.seen_by(call.key, bucket)
         return await read_object(origin, *await locate(origin, name), span, version_id)
 
     try:

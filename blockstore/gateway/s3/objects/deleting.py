@@ -65,6 +65,7 @@ from blockstore.gateway.s3.versions.locks import BYPASS_HEADER
 from blockstore.gateway.s3.xml_documents import document, leaf, parse, tag
 from blockstore.models.bucket import is_missing_object, key_of
 from blockstore.runtime.http.messages import HttpResponse
+from blockstore.runtime.http.request_record import TEXT_CHARS_MAX, AccessedObject
 
 DELETED_MAX: Final = 1_000
 
@@ -112,8 +113,14 @@ async def delete_objects(call: S3Request, bucket: OpenBucket) -> HttpResponse:
         raise S3Error("MalformedXML", f"The request must list between 1 and {DELETED_MAX} objects.")
     deletions = [_deletion_of(call, fields) for fields in entries]
     valid = [deletion for deletion in deletions if deletion.error is None]
-    await _delete_by_id(call, bucket, [deletion for deletion in valid if deletion.version_id is not None])
-    await _delete_by_name(bucket, [deletion for deletion in valid if deletion.version_id is None])
+    try:
+        await _delete_by_id(call, bucket, [deletion for deletion in valid if deletion.version_id is not None])
+        await _delete_by_name(bucket, [deletion for deletion in valid if deletion.version_id is None])
+    finally:  # A failed request may have deleted some of the objects.
+        call.request.record.objects = [
+            _accessed_object(call.bucket, deletion, fields.get("VersionId", ""))
+            for deletion, fields in zip(deletions, entries, strict=True)
+        ]
     is_quiet = (root.findtext("Quiet") or "").strip().lower() == "true"
     results = (
         _result_element(deletion, fields.get("VersionId", ""))
@@ -252,6 +259,16 @@ def _deletion_of(call: S3Request, fields: Mapping[str, str]) -> _ObjectDeletion:
         if unknown := fields.keys() - {"Key", "VersionId", *_CONDITION_HEADERS}:
             raise not_implemented(f"the condition <{min(unknown)[:64]}>")
     return deletion
+
+
+def _accessed_object(bucket: str, deletion: _ObjectDeletion, requested_version: str) -> AccessedObject:
+    """Describe a deletion for the access log, with the deleted version or the new delete marker."""
+    if deletion.version_id is not None:
+        version = requested_version
+    else:
+        version = None if deletion.stamp is None else format_version_id(deletion.stamp)
+    error = None if deletion.error is None else deletion.error.code
+    return AccessedObject(bucket, deletion.name[:TEXT_CHARS_MAX], version, error=error)
 
 
 def _result_element(deletion: _ObjectDeletion, version: str) -> str:

@@ -175,6 +175,7 @@ async def post_object(
     if not name:
         raise S3Error("InvalidArgument", "A form must have a nonempty field `key` before the file.")
     check_name(name)
+    call.request.record.name = name
     await authenticate(call, parse_form_signature(fields))
     if fields.setdefault("bucket", call.bucket) != call.bucket:
         raise S3Error("AccessDenied", "The form's field `bucket` names a different bucket than its URL.")

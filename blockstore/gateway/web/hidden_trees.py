@@ -1,0 +1,54 @@
+"""Removing file trees from the overview of a key that cannot open them. This module does no I/O.
+
+The errors of backups, mirrors and expiry can quote a tree's paths and the names of its snapshots.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace as replace_fields
+from typing import Final
+
+from msgspec.structs import replace
+
+from blockstore.codec.messages import Fact
+from blockstore.gateway.web.overview_page import Overview
+
+_WITHHELD: Final = "The details require an `admin` key."
+
+
+def hide_trees(overview: Overview, trees: Collection[str]) -> Overview:
+    """Return the overview without the trees. Health checks keep their code and severity."""
+    if not trees:
+        return overview
+    status = overview.status
+    checks = tuple(_withhold(check) if _may_concern(check, trees) else check for check in status.facts)
+    status = replace(
+        status,
+        sentence=status.sentence if checks == tuple(status.facts) else "Some health checks need attention.",
+        facts=checks,
+        volumes=tuple(volume for volume in status.volumes if volume.name not in trees),
+        mirrors=tuple(mirror for mirror in status.mirrors if mirror.name not in trees),
+        backup_outcomes=tuple(
+            replace(outcome, error=outcome.error and _WITHHELD) for outcome in status.backup_outcomes
+        ),
+    )
+    return replace_fields(
+        overview,
+        status=status,
+        schedules=[schedule for schedule in overview.schedules if schedule.name not in trees],
+        backups=[replace(backup, error=backup.error and _WITHHELD) for backup in overview.backups],
+    )
+
+
+def _may_concern(check: Fact, trees: Collection[str]) -> bool:
+    return (
+        check.code == "backup-failed"
+        or check.subject in trees
+        or any(repr(tree) in check.what for tree in trees)
+    )
+
+
+def _withhold(check: Fact) -> Fact:
+    what = f"The check `{check.code}` has a finding. {_WITHHELD}"
+    return Fact(check.code, check.severity, what, check.since, "", "", "", muted_until=check.muted_until)
