@@ -60,6 +60,7 @@ class Comparison:
     folder: Path  # For temporary files.
     commits: tuple[None, str]  # The checkout and the other commit.
     rows: list[list[str]] = field(default_factory=list)
+    titles: tuple[str, str] | None = None  # For sides that differ in something other than their commit.
 
     def alternate[Side](
         self, measure: Callable[[Side, int], Figures], sides: Sequence[Side], *, warms_up: bool = True
@@ -94,4 +95,5 @@ def run_comparison(
     title, _, method = (parser.description or "").partition(".\n")
     method += f""" The sides alternate for {args.rounds} rounds, on {N_NODES} nodes that run the checkout.
         Ratios are taken within each round."""
-    print(section(title, method, table(["Figure", "Checkout", args.commit, "Ratio"], comparison.rows)))
+    titles = comparison.titles or ("Checkout", args.commit)
+    print(section(title, method, table(["Figure", *titles, "Ratio"], comparison.rows)))

@@ -1,6 +1,7 @@
 """The S3 gateway's CPU time per request.
 
-Puts send a CRC32 and gets request it, as boto3 does.
+Puts send a CRC32 and gets request it, as boto3 does. With `--access-log`, both sides run the checkout, and
+the first writes an access log.
 """
 
 from __future__ import annotations
@@ -40,9 +41,20 @@ def compare(comparison: Comparison) -> None:
     served = ServedStore(comparison.cluster, comparison.folder)
     served.command("bucket", "create", "rates")
     own, other = ([*prepare_python(commit), "-m", "blockstore_cli.main"] for commit in comparison.commits)
-    with S3GatewayProcess(served, program=own) as first, S3GatewayProcess(served, program=other) as second:
+    options: list[str] = []
+    if comparison.args.access_log:
+        options, other = ["--access-log", str(comparison.folder / "access.log")], own
+        comparison.titles = "With the log", "Without"
+    with (
+        S3GatewayProcess(served, *options, program=own) as first,
+        S3GatewayProcess(served, program=other) as second,
+    ):
         comparison.alternate(measure_round, (first, second))
 
 
 if __name__ == "__main__":
-    run_comparison(compare, argparse.ArgumentParser(description=__doc__), n_rounds=15)
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument(
+        "--access-log", action="store_true", help="measure the cost of the access log instead"
+    )
+    run_comparison(compare, parser, n_rounds=15)

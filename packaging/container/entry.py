@@ -7,6 +7,7 @@
     credential NAME join NODE
                            The same for a join credential with which `start` replaces the dead node NODE.
     client KEY ARG...      Run `blockstore ARG...` with a private copy of the credential file KEY.
+                           `s3 serve` writes its access log to standard output by default.
 
 `start` is safe to interrupt and repeat. It reads these environment variables:
 
@@ -157,7 +158,15 @@ def run_client(key: Path, arguments: list[str]) -> NoReturn:
     descriptor, copy = tempfile.mkstemp(suffix=".pem")
     with os.fdopen(descriptor, "wb") as private:
         private.write(content)
-    os.execve(COMMAND, [COMMAND, *arguments], {**os.environ, "BLOCKSTORE_CREDENTIALS": copy})
+    os.execve(COMMAND, [COMMAND, *with_access_log(arguments)], {**os.environ, "BLOCKSTORE_CREDENTIALS": copy})
+
+
+def with_access_log(arguments: list[str]) -> list[str]:
+    """Turn on the access log of `s3 serve`. The user's own `--access-log` comes later, and therefore wins."""
+    for end in range(2, len(arguments) + 1):
+        if arguments[end - 2 : end] == ["s3", "serve"]:
+            return [*arguments[:end], "--access-log=-", *arguments[end:]]
+    return arguments
 
 
 def make_keys_private() -> None:

@@ -34,6 +34,7 @@ _MINIO_NAMES: Final = {
 }
 _NAMES: Final = {
     *_MINIO_NAMES.values(), "S3_BUCKETS", "S3_PUBLIC_BUCKETS", "S3_ALLOW_PUBLIC_POLICIES", "S3_TLS_FILE",
+    "S3_ACCESS_LOG",
 }  # fmt: skip
 _is_service_link = re.compile(r"\w+_(PORT(_\d+_\w+)?|SERVICE_(HOST|PORT\w*))").fullmatch
 """Kubernetes sets these variables for a service named `minio` or `s3`."""
@@ -84,6 +85,7 @@ def _read_config(environment: Mapping[str, str]) -> ContainerConfig:
 
     key_id, secret = _read_required(values, "S3_ACCESS_KEY"), _read_required(values, "S3_SECRET_KEY")
     options = [f"--tls={values['S3_TLS_FILE']}" if "S3_TLS_FILE" in values else "--plain"]
+    options.append(f"--access-log={values.get('S3_ACCESS_LOG', '-')}")
     options += [f"--public={name}" for name in split("S3_PUBLIC_BUCKETS")]
     options += [f"--domain={name}" for name in split("S3_DOMAINS")]
     allows_policies = values.get("S3_ALLOW_PUBLIC_POLICIES", "false")

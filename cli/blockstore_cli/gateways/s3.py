@@ -13,7 +13,7 @@ from blockstore.api.internal import run_on_store
 from blockstore.client.scopes import require_whole_store
 from blockstore.config import OPERATION_SECONDS
 from blockstore.gateway.certificate import CertificateFile
-from blockstore.gateway.s3_server import S3GatewayConfig, serve_s3
+from blockstore.gateway.s3_server import S3GatewayConfig, open_log_destination, serve_s3
 from blockstore.gateway.supervisor import address_of, listen, run_gateway
 from blockstore.gateway.web.presigning import normalize_origin
 from blockstore_cli.files.transfers import open_async_store
@@ -84,6 +84,12 @@ def s3() -> None:
     help="Address at which users reach the S3 port, for the web UI's presigned URLs. Set it behind a proxy "
     "or in a container.",
 )
+@click.option(
+    "--access-log",
+    default="off",
+    metavar="FILE",
+    help="Append one JSON line for each request to this file. `-` means standard output. Defaults to `off`.",
+)
 def serve(
     address: str,
     tls: Path | None,
@@ -95,6 +101,7 @@ def serve(
     processes: int,
     web: str | None,
     s3_url: str | None,
+    access_log: str,
 ) -> None:
     """Run an S3 gateway.
 
@@ -112,16 +119,17 @@ def serve(
         "https" if tls else "http",
     )
     certificate = CertificateFile(tls) if tls else None
-    with ExitStack() as sockets:
+    with ExitStack() as resources:
         gateway = S3GatewayConfig(
-            sockets.enter_context(listen(address, refusal)),
-            sockets.enter_context(listen(web, refusal)) if web else None,
+            resources.enter_context(listen(address, refusal)),
+            resources.enter_context(listen(web, refusal)) if web else None,
             certificate,
             public,
             tuple(name.lower().strip(".") for name in domain),
             allows_policies=allow_public_policies,
             has_encrypted_disks=encrypted_disks,
             s3_url=normalize_origin(s3_url) if s3_url else "",
+            access_log=resources.enter_context(open_log_destination(access_log)),
         )
         with config.open() as store:  # Open before forking, so an error is reported once, with its exit code.
             run_on_store(
@@ -139,7 +147,11 @@ def serve(
                 yield
 
         def announce() -> None:
-            print_result({"endpoint": endpoint, "pages": site}, f"{message}. Press Ctrl-C to stop.", config)
+            text = f"{message}. Press Ctrl-C to stop."
+            if access_log == "-" and not config.json:
+                print_notice(text)  # Standard output contains only JSON.
+            else:
+                print_result({"endpoint": endpoint, "pages": site}, text, config)
 
         blockstore.keep_freed_memory()
         run_gateway(serving, announce, processes)
