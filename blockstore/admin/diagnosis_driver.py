@@ -16,6 +16,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from blockstore.admin.credential_check import check_credentials
 from blockstore.admin.diagnosis import (
     DiagnosticFinding,
     DiskDirectoryInfo,
@@ -145,11 +146,12 @@ def _examine_cluster(location: ClusterLocation) -> Iterator[DiagnosticFinding]:
             yield from check_shared_file_systems(list_file_systems(vitals))
             yield from check_encryption(list_encryption(vitals))
             yield check_level(status.level or 0, vitals)
-            if location.credentials is not None:
-                with suppress(PermissionDenied):  # Only administrators may list credentials.
-                    listed = store.credentials(timeout=STORE_SECONDS)
+            with suppress(PermissionDenied):  # Only administrators may list credentials.
+                listed = store.credentials(timeout=STORE_SECONDS)
+                if location.credentials is not None:
                     valid = [item for item in listed if not item.revoked and not item.is_access_key]
                     yield check_administrators(sum(item.role == "admin" for item in valid))
+                yield from check_credentials(listed)
     except BlockStoreError as error:
         yield finding_from_error("store", error)
 
@@ -195,6 +197,8 @@ def _examine_directories(location: EmbeddedLocation, credentials: str | None) ->
     try:
         with blocking.open(paths, create=False, timeout=STORE_SECONDS) as store:
             yield from check_status(store.status(timeout=STORE_SECONDS))
+            with suppress(PermissionDenied):  # Another process has opened the store for reading only.
+                yield from check_credentials(store.credentials(timeout=STORE_SECONDS))
     except StoreLocked as error:
         yield finding_from_error("data", error, "advice")
     except BlockStoreError as error:

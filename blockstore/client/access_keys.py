@@ -1,9 +1,9 @@
-"""Creating and fetching S3 access keys."""
+"""Creating, fetching and describing S3 access keys."""
 
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
@@ -11,7 +11,14 @@ from msgspec.structs import replace
 from blockstore import config
 from blockstore.client.cluster import HEDGE_SECONDS, ClusterSession, may_retry
 from blockstore.client.timeouts import TimeLimit, seconds
-from blockstore.codec.access_key import NAME_CHARS_MAX, SALT_BYTES, check_secret, plain_role
+from blockstore.codec.access_key import (
+    NAME_CHARS_MAX,
+    SALT_BYTES,
+    check_folder_prefix,
+    check_secret,
+    plain_role,
+)
+from blockstore.codec.feature_level import LEVEL_WITH_CREDENTIAL_TERMS
 from blockstore.codec.messages import (
     AccessKeyView,
     CreateAccessKey,
@@ -42,6 +49,9 @@ class AccessKey:
         previous: After a rotation, the previous secrets, each with the Unix time until which it works.
         prefixes: Pairs of a bucket and a prefix. In a bucket that has pairs, the key is restricted to the
             objects whose names begin with one of these prefixes. Each such bucket is also in `buckets`.
+        trees: The file trees that the key may open in the web UI. Each is also in `buckets`. An `"admin"` key
+            without restrictions may open all.
+        ends: The Unix time at which the key expires, or 0 if it does not.
     """
 
     name: str
@@ -50,6 +60,8 @@ class AccessKey:
     secret: str = field(repr=False)
     previous: tuple[tuple[str, float], ...] = field(default=(), repr=False)
     prefixes: tuple[tuple[str, str], ...] = ()
+    trees: tuple[str, ...] = ()
+    ends: float = 0.0
 
     def allows(self, bucket: str, name: str) -> bool:
         """Return True if the key's buckets and prefixes include the object `name`, regardless of its role.
@@ -69,7 +81,9 @@ class AccessKey:
 
 def key_of_view(view: AccessKeyView) -> AccessKey:
     """Convert a node's response to an access key."""
-    return AccessKey(view.name, view.role, view.buckets, view.secret, view.previous, view.prefixes)
+    return AccessKey(
+        view.name, view.role, view.buckets, view.secret, view.previous, view.prefixes, view.trees, view.ends
+    )
 
 
 async def create_access_key(
@@ -80,7 +94,9 @@ async def create_access_key(
     timeout: TimeLimit,
     *,
     prefixes: Iterable[tuple[str, str]] = (),
+    trees: Iterable[str] = (),
     secret: str | None = None,
+    lifetime: float | None = None,
 ) -> AccessKey:
     """Create an S3 access key with the given role and scope, and return it with its secret."""
     pairs = tuple(prefixes)
@@ -92,10 +108,53 @@ async def create_access_key(
         check_secret(secret)
     salt = secrets.token_hex(SALT_BYTES)
     message = CreateAccessKey(name, role, tuple(buckets), salt, cluster.next_request())
-    if pairs or secret is not None:
-        pairs = tuple((bucket, prefix) for bucket, prefix in pairs)
-        message = CreateExtendedKey(name, role, message.buckets, salt, message.request, pairs, secret)
+    tree_names = tuple(trees)
+    if tree_names or lifetime is not None:
+        await require_terms(cluster, timeout)
+    if pairs or tree_names or secret is not None or lifetime is not None:
+        pairs = tuple((bucket, _parse_prefix(bucket, prefix)) for bucket, prefix in pairs)
+        message = CreateExtendedKey(
+            name, role, message.buckets, salt, message.request, pairs, secret, True, tree_names, lifetime
+        )
     return key_of_view(await call_any_node(cluster, message, timeout))
+
+
+def _parse_prefix(bucket: str, prefix: str) -> str:
+    """Return a prefix as it is stored, without its final `*`."""
+    if not prefix.endswith("*"):
+        check_folder_prefix(bucket, prefix)
+    return prefix.removesuffix("*")
+
+
+async def require_terms(cluster: ClusterSession, timeout: TimeLimit) -> None:
+    """Raise InvalidRequest if some node would ignore the terms of a credential."""
+    if not await cluster.supports_level(LEVEL_WITH_CREDENTIAL_TERMS, timeout):
+        raise InvalidRequest(
+            "Expiry, access to file trees and the right to read secrets can be set only once all nodes run "
+            "release 0.7.0 or later."
+        )
+
+
+def format_scope(
+    buckets: Sequence[str], prefixes: Sequence[tuple[str, str]], trees: Sequence[str] = ()
+) -> list[str]:
+    """Return the values of `--bucket` that describe a key's buckets and prefixes."""
+    others = {*(bucket for bucket, _ in prefixes), *trees}
+    whole = [bucket for bucket in buckets if bucket not in others]
+    limited = (f"{bucket}/{prefix}{'' if prefix.endswith('/') else '*'}" for bucket, prefix in prefixes)
+    return sorted([*whole, *limited])
+
+
+def format_restrictions(
+    buckets: Sequence[str], prefixes: Sequence[tuple[str, str]], trees: Sequence[str], lifetime: float
+) -> list[str]:
+    """Return the options of `credential create` that recreate a credential's restrictions."""
+    options = [("--bucket", entry) for entry in format_scope(buckets, prefixes, trees)]
+    options += [("--tree", tree) for tree in sorted(trees)]
+    if lifetime:
+        n_days, seconds_more = divmod(lifetime, 86_400)
+        options.append(("--expires", f"{lifetime:.0f}s" if seconds_more else f"{n_days:.0f}d"))
+    return [word for option in options for word in option]
 
 
 async def fetch_access_key(cluster: ClusterSession, name: str, timeout: TimeLimit) -> AccessKey:

@@ -8,9 +8,10 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Sequence
 
-from blockstore.codec.credential import identity_of, issue, read_bundle, write_bundle
+from blockstore.codec.credential import issue, read_bundle, write_bundle
 from blockstore.codec.join_credential import issue_join_credential, write_join_credential
-from blockstore.errors import AlreadyExists, PermissionDenied
+from blockstore.codec.server_certificate import check_server
+from blockstore.errors import AlreadyExists
 from blockstore.runtime.interfaces import Address
 from blockstore.runtime.net.client_certificate import ClientCertificate, Pems
 from blockstore.runtime.net.record_stream import rpc_client_context
@@ -24,15 +25,6 @@ def load(path: str) -> tuple[ClientCertificate, Callable[[Address, bytes], None]
 def _read_pems(path: str) -> Pems:
     bundle = read_bundle(path)
     return bundle.ca_certificate, bundle.certificate, bundle.key
-
-
-def check_server(address: Address, der: bytes) -> None:
-    """Reject a server that does not present a node certificate. The same authority also signs clients."""
-    kind, name = identity_of(der)
-    if kind != "node":
-        raise PermissionDenied(
-            f"The server presented the certificate of {kind} {name} instead of a node certificate."
-        )
 
 
 def issue_credential(own: str, name: str, role: str, path: str, hosts: Sequence[str] = ()) -> str:

@@ -56,6 +56,15 @@ def check_secret(secret: str) -> None:
         raise InvalidRequest("The secret begins or ends with a space. Remove it.")
 
 
+def check_folder_prefix(bucket: str, prefix: str) -> None:
+    """Raise InvalidRequest for a prefix that looks like a folder, but would also match its siblings."""
+    if prefix and not prefix.endswith("/"):
+        raise InvalidRequest(
+            f"The prefix {prefix[:80]!r} in bucket {bucket[:64]!r} would also match {prefix[:80] + '0/'!r}. "
+            "End it with / for a folder, or with * for all names that begin with it."
+        )
+
+
 def derive_secret(grant_key: bytes, name: str, fingerprint: str) -> str:
     """Return the secret as lowercase letters and digits, which need no quoting in a shell or URL."""
     assert len(grant_key) == KEY_BYTES

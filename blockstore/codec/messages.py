@@ -17,6 +17,7 @@ from blockstore.codec.wire.archive_messages import *
 from blockstore.codec.wire.audit_messages import *
 from blockstore.codec.wire.bucket_setting_messages import *
 from blockstore.codec.wire.control_messages import *
+from blockstore.codec.wire.credential_messages import *
 from blockstore.codec.wire.disk_messages import *
 from blockstore.codec.wire.expiry_messages import *
 from blockstore.codec.wire.fragment_messages import *
@@ -223,6 +224,7 @@ WireMessage = (
     | CreateAccessKey | CreateExtendedKey | FetchAccessKey | AccessKeyView
     | FetchAdmission | CertificateAccess
     | CreateScopedCredential | SetScope | ReviewScope | ScopeReport | ListFetchedKeys | FetchedKeys | SetLimit
+    | CreateCredentialWithTerms | SetGateway | ReportUse
     | FetchDurability | Durability
     | ListArchives | Archives | ChangeArchive | RecordArchiveCheck | SetArchiveAccess
     | FetchAuditTrail | AuditTrail | SetDeleteLogging | FetchDeleteLogging | DeleteLogging

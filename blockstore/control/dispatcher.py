@@ -44,6 +44,7 @@ from blockstore.control.handlers import (
     access,
     archives,
     audit,
+    credential_clock,
     expiry,
     mirrors,
     nodes,
@@ -144,11 +145,11 @@ class ControlDispatcher:
         self._nursery: trio.Nursery | None = None
 
     async def run(self) -> None:
-        """Host the tasks that serve requests and end the overlaps of rotated credentials, until cancelled."""
+        """Host the tasks that serve requests and end credentials, until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             try:
-                await rotation.end_overlaps(self._context)
+                await credential_clock.end_what_is_due(self._context)
             finally:
                 self._nursery = None
 
@@ -450,6 +451,8 @@ _TABLE = (
     _in_task(messages.ChangeDiskClass, ADMINS, nodes.change_disk_class),
     _in_task(messages.CreateCredential, ADMINS, access.create_credential),
     _in_task(messages.CreateScopedCredential, ADMINS, access.create_credential),
+    _in_task(messages.CreateCredentialWithTerms, ADMINS, access.create_credential),
+    _in_task(messages.SetGateway, ADMINS, access.set_gateway),
     _in_task(messages.SetScope, ADMINS, access.set_scope),
     _in_task(messages.ReviewScope, ADMINS, access.review_scope),
     _in_task(messages.ListFetchedKeys, ADMINS, access.list_fetched_keys),

@@ -93,6 +93,10 @@ class HeartbeatExchange:
         self._live.is_leader = leads
         self._summaries.clear()
 
+    def read_clocks(self) -> dict[NodeId, float]:
+        """Return the Unix time by the clock of each node whose last heartbeat is recent."""
+        return self._peer_clocks.read_clocks(self._clock.now(), self._clock.wall())
+
     def estimate_time(self) -> float | None:
         """Return a Unix time that one slow clock cannot make too early, or None if few clocks are known."""
         members = self._replica.last_known_views.nodes()

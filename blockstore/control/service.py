@@ -410,6 +410,10 @@ class ControlPlane:
             outdated=self._outdated.list_releases(now),
         )  # fmt: skip
 
+    def read_clocks(self) -> dict[NodeId, float]:
+        """Return the Unix time by the clock of each live node whose heartbeats this node receives."""
+        return self.heartbeats.read_clocks()
+
     def estimate_cluster_time(self) -> float:
         """Estimate the time that a majority of the clocks has reached, without building an observation."""
         live, machines = self.live_nodes(), self.heartbeats.machines

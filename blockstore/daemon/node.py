@@ -16,7 +16,7 @@ import random
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 
 import trio
@@ -41,6 +41,7 @@ from blockstore.codec.messages import (
     ProbeNode,
     ReadFragments,
     RepairFragment,
+    ReportUse,
     StageSlice,
     Vitals,
     VolumeCall,
@@ -91,6 +92,7 @@ from blockstore.volume.memory.budget_driver import NodeMemory
 from blockstore.volume.serving import shutdown
 from blockstore.volume.serving.balancing import balance_owners
 from blockstore.volume.serving.hosting_driver import VolumeHost
+lazy from blockstore.daemon.credential_use_driver import UseRecorder
 
 log = logging.getLogger("blockstore.daemon")
 
@@ -516,6 +518,8 @@ class StorageNode:
             if (admitted := self._scope_gate.admit(call)) is None:
                 return
             call = admitted
+        if call.peer.address:
+            self._uses.note_call(call.peer, call.message)
         if _decides_chunk_ends(call.message) and not self.control.may_report_chunk_ends:
             call.fail(Busy("this node is still starting"))
             return
@@ -529,6 +533,8 @@ class StorageNode:
             answer_probe(call, self.control, self.control_disk, self._data_disks.values())
         elif isinstance(call.message, FetchVitals):
             self._report_vitals(call, call.message)
+        elif isinstance(call.message, ReportUse):
+            self._uses.handle_report(call, call.message)
         elif isinstance(call.message, AddDisk | CheckDisk):
             self._change_disks(call, self.on_add_disk, _CANNOT_ADD_TO_EMBEDDED)
         elif isinstance(call.message, RemoveDisk):
@@ -537,6 +543,10 @@ class StorageNode:
             self._report_dependents(call, call.message)
         else:
             call.fail(unsupported_request(type(call.message).__name__))
+
+    @cached_property
+    def _uses(self) -> UseRecorder:
+        return UseRecorder(self.control, self.backend.clock, self._nursery)
 
     def _find_progress(self, message: object) -> float:
         """Implement `FindProgress` for the requests whose work grows with bytes."""

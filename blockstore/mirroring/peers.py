@@ -15,13 +15,13 @@ import outcome
 import trio
 
 from blockstore.client.cluster import ClusterSession, OutdatedCluster
-from blockstore.client.credentials import check_server
 from blockstore.client.location import parse_seeds
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.credential import parse_bundle
 from blockstore.codec.frame import FrameWire
 from blockstore.codec.messages import Hello
 from blockstore.codec.scope import needs_whole_store
+from blockstore.codec.server_certificate import check_server
 from blockstore.errors import InvalidRequest, PermissionDenied, ProtocolViolation, Unavailable
 from blockstore.runtime.loop.async_compat import is_under_asyncio
 from blockstore.runtime.loop.real_clock import RealClock

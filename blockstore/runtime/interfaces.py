@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, field
 from functools import lru_cache
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
@@ -120,6 +120,7 @@ class Peer:
     role: Literal["node", "admin", "write", "edit", "read", "join", "mirror"]
     fingerprint: str = ""  # SHA-256 of the certificate, hex
     is_scoped: bool = False  # The certificate is limited to some volumes (`daemon/scope_gate.py`).
+    address: str = field(default="", compare=False)  # Where a client with a certificate connects from.
 
     def __str__(self) -> str:
         return f"{self.kind} {self.name}"

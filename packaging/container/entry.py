@@ -16,6 +16,8 @@
     NODE_FIRST       The HOST:PORT of the node that creates the cluster. All other nodes join it.
     NODE_JOIN_FILE   The path at which this node waits for its join credential.
     NODE_ZONE        The node's zone. The default is the advertised host name.
+    NODE_METRICS_TOKEN_FILE
+                     The file with the token that reveals names in metrics. It is optional.
 
 Without NODE_ADVERTISE, `start` runs a single-node S3 server instead, and `health` checks its readiness:
 
@@ -113,7 +115,24 @@ def start(options: list[str]) -> NoReturn:
             exit_with_usage_error(f"{DATA} holds an S3 server. Unset NODE_ADVERTISE, or mount a new volume.")
         zone = os.environ.get("NODE_ZONE") or own_address.rpartition(":")[0]
         create_node(own_address, [str(NODE), *address_options, "--zone", zone])
-    os.execv(COMMAND, [COMMAND, "node", "start", str(NODE), *address_options, *options])
+    os.execv(COMMAND, [COMMAND, "node", "start", str(NODE), *address_options, *copy_token(), *options])
+
+
+def copy_token() -> list[str]:
+    """Return the option for a private copy of the metrics token, because a secret is group-readable."""
+    if not (path := os.environ.get("NODE_METRICS_TOKEN_FILE")):
+        return []
+    try:
+        token = Path(path).read_bytes()
+    except FileNotFoundError:
+        log(f"There is no metrics token at {path}, so metrics contain no names.")
+        return []
+    except OSError as error:
+        exit_with_usage_error(f"Cannot read the metrics token {path}: {error.strerror}.")
+    descriptor, copy = tempfile.mkstemp(prefix="metrics-token-")
+    with os.fdopen(descriptor, "wb") as private:
+        private.write(token)
+    return ["--metrics-token-file", copy]
 
 
 def check_health() -> int:

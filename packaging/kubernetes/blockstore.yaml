@@ -65,6 +65,7 @@ spec:
             - { name: NODE_ADVERTISE, value: "$(POD).$(AT)" }
             - { name: NODE_ZONE, value: "$(POD)" }
             - { name: NODE_JOIN_FILE, value: "/join/$(POD).pem" }
+            - { name: NODE_METRICS_TOKEN_FILE, value: /metrics/token }
             - { name: BLOCKSTORE_CREDENTIALS, value: /data/admin.pem }  # only blockstore-0 has this file
           ports:
             - { name: lanes, containerPort: 7440 }
@@ -97,11 +98,14 @@ spec:
             - { name: data, mountPath: /data }
             - { name: tmp, mountPath: /tmp }
             - { name: join, mountPath: /join, readOnly: true }
+            - { name: metrics-token, mountPath: /metrics, readOnly: true }
       volumes:
         - name: tmp
           emptyDir: { medium: Memory }
         - name: join  # running pods see the secret once it is created; 288 is mode 0440
           secret: { secretName: blockstore-join, optional: true, defaultMode: 288 }
+        - name: metrics-token  # a node reads it when it starts
+          secret: { secretName: blockstore-metrics, optional: true, defaultMode: 288 }
   volumeClaimTemplates:
     - metadata:
         name: data

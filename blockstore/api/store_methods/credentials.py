@@ -10,14 +10,17 @@ from blockstore.arguments.boundary import check_methods
 from blockstore.client import access_keys
 from blockstore.client.access_keys import AccessKey
 from blockstore.client.timeouts import TimeLimit
+from blockstore.codec.feature_level import LEVEL_WITH_CREDENTIAL_TERMS
 from blockstore.codec.messages import (
     CreateCredential,
+    CreateCredentialWithTerms,
     CreateScopedCredential,
     CredentialView,
     FetchView,
     ListCredentials,
     ListFetchedKeys,
     RevokeCredential,
+    SetGateway,
 )
 from blockstore.codec.scope import format_scope, parse_scope
 from blockstore.config import OPERATION_SECONDS
@@ -41,6 +44,8 @@ class CredentialMethods(StoreBase):
         hosts: Sequence[str] = (),
         nodes: int = 1,
         replace: Sequence[int | str] = (),
+        gateway: bool = False,
+        expires_in: float | None = None,
         timeout: TimeLimit = OPERATION_SECONDS,
     ) -> CredentialView:
         """Create a credential and write it to a PEM file.
@@ -63,6 +68,9 @@ class CredentialMethods(StoreBase):
             nodes: The number of nodes that a `"join"` credential admits, all on one machine. At most 64.
             replace: The IDs of the nodes, or the name of the machine, that a `"join"` credential may replace
                 with `cluster join --replace`.
+            gateway: Allow reading the secrets of access keys up to `role`, which an S3 gateway needs.
+            expires_in: The number of seconds after which the cluster revokes the credential, unless it was
+                rotated or is the last `"admin"` credential.
 
         Raises:
             InvalidRequest: The store does not use credentials, or an argument is invalid.
@@ -83,6 +91,10 @@ class CredentialMethods(StoreBase):
             raise InvalidRequest("Only a credential with the role 'join' admits a number of nodes.")
         scope = None if volumes is None else parse_scope(volumes, role)
         replaces = await self._fetch_replaced_nodes(role, replace, timeout) if replace else ()
+        if expires_in is not None:
+            await access_keys.require_terms(self._cluster, timeout)
+        # During an upgrade, every certificate may still read secrets.
+        is_gateway = gateway and await self._cluster.supports_level(LEVEL_WITH_CREDENTIAL_TERMS, timeout)
         node_fingerprint = ""
         further: list[str] = []
         if role != "join":
@@ -98,14 +110,38 @@ class CredentialMethods(StoreBase):
         message = CreateCredential(
             name, role, fingerprint, self._cluster.next_request(), node_fingerprint, tuple(further), replaces
         )
-        if scope is not None:
+        if is_gateway or expires_in is not None:
+            message = CreateCredentialWithTerms(
+                name, role, fingerprint, message.request, scope=scope or (), is_gateway=is_gateway,
+                lifetime=expires_in,
+            )  # fmt: skip
+        elif scope is not None:
             message = CreateScopedCredential(name, role, fingerprint, message.request, scope=scope)
         try:
             await self._control(message, timeout)
         except BaseException:
             os.unlink(file_path)
             raise
-        return CredentialView(name, role, fingerprint, False, volumes=format_scope(scope or (), role))
+        created = CredentialView(name, role, fingerprint, False, volumes=format_scope(scope or (), role))
+        if isinstance(message, CreateCredentialWithTerms):
+            listed = await self.credentials(timeout=timeout)
+            return next((view for view in listed if view.fingerprint == fingerprint), created)
+        return created
+
+    async def set_credential_gateway(
+        self, name: str, gateway: bool, *, timeout: TimeLimit = OPERATION_SECONDS
+    ) -> None:
+        """Grant or remove a certificate's right to read the secrets of access keys.
+
+        Secrets that it has read still work: see `fetched_access_keys`.
+
+        Raises:
+            NotFound: No valid credential has this name.
+            InvalidRequest: It is not a certificate for all volumes with the role `"read"`, `"edit"` or
+                `"write"`.
+        """
+        await access_keys.require_terms(self._cluster, timeout)
+        await self._control(SetGateway(name, gateway, self._cluster.next_request()), timeout)
 
     async def _fetch_replaced_nodes(
         self, role: str, targets: Sequence[int | str], timeout: TimeLimit
@@ -125,7 +161,9 @@ class CredentialMethods(StoreBase):
         *,
         buckets: Iterable[str] = (),
         prefixes: Iterable[tuple[str, str]] = (),
+        trees: Iterable[str] = (),
         secret: str | None = None,
+        expires_in: float | None = None,
         timeout: TimeLimit = OPERATION_SECONDS,
     ) -> AccessKey:
         """Create an access key for S3 clients.
@@ -139,16 +177,28 @@ class CredentialMethods(StoreBase):
             buckets: Restrict the key to these buckets. They do not need to exist yet.
             prefixes: Pairs of a bucket and a prefix, such as `("photos", "users/7/")`. In such a bucket, the
                 key is restricted to names that begin with one of its prefixes, even if the bucket is also in
-                `buckets`. It has no access to buckets that neither argument names.
+                `buckets`. It has no access to buckets that neither argument names. A prefix must end with
+                `/`, or with `*` to match every name that begins with the rest.
+            trees: The file trees that the key may read in the web UI, regardless of their files' modes. They
+                restrict the key like `buckets`.
             secret: Use this secret of at least 8 characters instead of a generated one. If a key with the
-                same name, role, buckets, prefixes and secret exists, it is returned.
+                same name, role, restrictions and secret exists, it is returned.
+            expires_in: The number of seconds after which the store revokes the key, unless it was rotated.
 
         Raises:
             AlreadyExists: The name is in use.
             InvalidRequest: An argument is invalid, or needs a newer release than one of the nodes runs.
         """
         return await access_keys.create_access_key(
-            self._cluster, name, role, buckets, timeout, prefixes=prefixes, secret=secret
+            self._cluster,
+            name,
+            role,
+            buckets,
+            timeout,
+            prefixes=prefixes,
+            trees=trees,
+            secret=secret,
+            lifetime=expires_in,
         )
 
     async def access_key(self, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> AccessKey:
@@ -156,8 +206,8 @@ class CredentialMethods(StoreBase):
 
         Raises:
             NotFound: No valid access key has this name.
-            PermissionDenied: The access key has a higher role than the caller's credential, or that
-                credential is limited to some volumes.
+            PermissionDenied: The caller's credential is neither an admin's nor a gateway's, or has a lower
+                role than the access key.
         """
         return await access_keys.fetch_access_key(self._cluster, name, timeout)
 

@@ -9,7 +9,7 @@ from functools import partial
 
 from blockstore.api.store_methods.credentials import CredentialMethods
 from blockstore.arguments.boundary import check_methods
-from blockstore.client.access_keys import AccessKey, key_of_view
+from blockstore.client.access_keys import AccessKey, key_of_view, require_terms
 from blockstore.client.cluster import may_retry
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.access_key import ACCESS_KEY_PREFIX, SALT_BYTES, check_secret
@@ -37,9 +37,10 @@ class RotationMethods(CredentialMethods):
         *,
         overlap: float,
         hosts: Sequence[str] = (),
+        expires_in: float | None = None,
         timeout: TimeLimit = OPERATION_SECONDS,
     ) -> CredentialView:
-        """Replace a credential's certificate, keeping its name and role.
+        """Replace a credential's certificate, keeping its name and role, and renew it if it expires.
 
         The new file is durable before the cluster changes, so an interruption cannot lock anyone out. The
         store must have been opened with a credential that contains the certificate authority's key.
@@ -50,6 +51,8 @@ class RotationMethods(CredentialMethods):
             overlap: The number of seconds for which the old certificate keeps working. After that, its
                 connections are closed.
             hosts: The host names for the new certificate, as in `create_credential`.
+            expires_in: The new lifetime in seconds, or `math.inf` for none. By default, the previous lifetime
+                starts again.
 
         Raises:
             NotFound: No valid credential has this name.
@@ -59,7 +62,7 @@ class RotationMethods(CredentialMethods):
         """
         from blockstore.client.credentials import issue_credential  # Slow to import and rarely needed.
 
-        current = await self._fetch_rotatable(name, timeout)
+        current = await self._fetch_rotatable(name, expires_in, timeout)
         issuer_path, file_path = self._ready.credentials, os.fspath(path)
         if current.is_access_key or issuer_path is None:
             raise InvalidRequest(f"{name!r} is not a certificate. Use rotate_access_key().")
@@ -68,7 +71,9 @@ class RotationMethods(CredentialMethods):
         )
         request = self._cluster.next_request()
         try:
-            message = RotateCredential(name, current.fingerprint, fingerprint, overlap, request)
+            message = RotateCredential(
+                name, current.fingerprint, fingerprint, overlap, request, None, expires_in
+            )
             return (await self._control(message, timeout)).credential
         except AlreadyExists, InvalidRequest, NotFound, PreconditionFailed:
             os.unlink(file_path)  # Only these errors prove that the certificate is not registered.
@@ -81,15 +86,22 @@ class RotationMethods(CredentialMethods):
             raise
 
     async def rotate_access_key(
-        self, name: str, *, overlap: float, secret: str | None = None, timeout: TimeLimit = OPERATION_SECONDS
+        self,
+        name: str,
+        *,
+        overlap: float,
+        secret: str | None = None,
+        expires_in: float | None = None,
+        timeout: TimeLimit = OPERATION_SECONDS,
     ) -> AccessKey:
-        """Replace an access key's secret, keeping its name, role, buckets and prefixes.
+        """Replace an access key's secret, keeping its name, role and restrictions, and renew its lifetime.
 
         Args:
             name: The name of the access key.
             overlap: The number of seconds for which the old secret keeps working. A gateway that has it
                 cached can accept it for up to a minute, even if the overlap is shorter.
             secret: Use this new secret instead of a generated one. It must differ from the current one.
+            expires_in: The new lifetime, as in `rotate_credential`.
 
         Raises:
             NotFound: No valid access key has this name.
@@ -98,21 +110,27 @@ class RotationMethods(CredentialMethods):
         """
         if secret is not None:
             check_secret(secret)
-        current = await self._fetch_rotatable(name, timeout)
+        current = await self._fetch_rotatable(name, expires_in, timeout)
         if not current.is_access_key:
             raise InvalidRequest(f"{name!r} is not an access key. Use rotate_credential().")
         salt = ACCESS_KEY_PREFIX + secrets.token_hex(SALT_BYTES)
         request = self._cluster.next_request()
-        message = RotateCredential(name, current.fingerprint, salt, overlap, request, secret)
+        message = RotateCredential(name, current.fingerprint, salt, overlap, request, secret, expires_in)
         key = (await self._control(message, timeout)).access_key
         if key is None:
             raise PreconditionFailed(f"Access key {name!r} was rotated, but another client has replaced it.")
         return key_of_view(key)
 
-    async def _fetch_rotatable(self, name: str, timeout: TimeLimit) -> CredentialView:
+    async def _fetch_rotatable(self, name: str, lifetime: float | None, timeout: TimeLimit) -> CredentialView:
         """Return the valid certificate or access key with this name."""
+        if lifetime is not None:
+            await require_terms(self._cluster, timeout)
         self._cluster.prefer_leader()
         current = next((view for view in await self.credentials(timeout=timeout) if view.name == name), None)
+        if current is not None and current.state == "expired":
+            raise NotFound(f"valid credential {name!r}", "credential", name).with_remedy(
+                "It has expired. Create it again with `blockstore credential create`."
+            )
         if current is None or current.revoked:
             raise NotFound(f"valid credential {name!r}", "credential", name)
         return current

@@ -305,12 +305,18 @@ class SavedCredential(msgspec.Struct, frozen=True, array_like=True):
     fingerprint: str
     buckets: tuple[str, ...] | None = None  # As in `AccessKey`. None in sets from before release 0.3.0.
     prefixes: tuple[tuple[str, str], ...] = ()
-    volumes: tuple[str, ...] = ()  # As in `CredentialView`.
+    volumes: tuple[str, ...] = ()  # As in `CredentialView`, like the following fields.
+    trees: tuple[str, ...] = ()
+    secrets: str = ""
+    lifetime: float = 0.0
 
     @classmethod
     def of(cls, view: CredentialView) -> SavedCredential:
         role = SCOPED_PREFIX * bool(view.volumes) + plain_role(view.role)
-        return cls(view.name, role, view.fingerprint, view.buckets, view.prefixes, view.volumes)
+        return cls(
+            view.name, role, view.fingerprint, view.buckets, view.prefixes, view.volumes, view.trees,
+            view.secrets, view.lifetime,
+        )  # fmt: skip
 
     @property
     def plain_role(self) -> str:

@@ -17,7 +17,7 @@ checksum additionally detects corruption that happened before the file was writt
 from __future__ import annotations
 
 import struct
-from typing import Final
+from typing import Final, Literal
 
 import msgspec
 
@@ -202,6 +202,23 @@ class FetchedSecretRecord(_Record, frozen=True, tag=82):
     """Key `fetched/<access key>/<credential>`: the certificate has fetched a secret. Written from level 8."""
 
     fingerprint: str  # The access key's fingerprint at that time, which identifies the secret.
+
+
+class TermsRecord(_Record, frozen=True, tag=91):
+    """Key `terms/<credential>`: see `transactions/credential_terms.py`. Written from level 9."""
+
+    created: float = 0.0  # Unix time. 0 for a credential from before level 9.
+    secrets: Literal["", "gateway", "inherited"] = ""  # Why a certificate may fetch secrets, if it may.
+    trees: tuple[str, ...] = ()  # The file trees of an access key. Each is also in its `buckets`.
+    lifetime: float = 0.0  # The seconds for which a rotation renews the credential. 0 if it never expires.
+    ends: float = 0.0  # Unix time, or 0.
+    has_expired: bool = False  # The credential was revoked because it had reached `ends`.
+
+
+class LastUseRecord(_Record, frozen=True, tag=92):
+    """Key `used/<credential>`: about when the credential was last used. Written from level 9."""
+
+    when: float  # Unix time.
 
 
 class LimitRecord(_Record, frozen=True, tag=83):
@@ -509,6 +526,8 @@ ControlRecord = (
     | ExtendedKeyRecord
     | ScopedCredentialRecord
     | FetchedSecretRecord
+    | TermsRecord
+    | LastUseRecord
     | LimitRecord
     | ReplacementGrantRecord
     | NodeKeyRecord

@@ -95,6 +95,7 @@ class RotateCredential(Request[CredentialRotated], frozen=True, tag=185):
     overlap: float
     request: RequestId
     secret: str | None = None  # An access key's new secret. None requests a derived secret.
+    lifetime: float | None = None  # In seconds, infinite for no expiry. None keeps it. Sent from level 9.
 
     def __repr__(self) -> str:
         return f"<RotateCredential {self.name}>"

@@ -629,13 +629,19 @@ class CredentialView(WireStruct, frozen=True):
         fingerprint: Identifies the certificate or access key.
         revoked: True if it has been revoked.
         buckets: The buckets that an access key is restricted to. Empty if it is not restricted.
-        ends: For the role `join`, the Unix time at which the credential expires.
+        ends: The Unix time at which the credential expires, or 0 if it does not.
         node: For the role `join`, the ID of the node that joined with it, or 0 if it is unused.
-        is_over: For the role `join`, True if the credential expired before a node used it.
+        is_over: True if the credential has expired. That revokes it, except for the role `join`.
         overlap_ends: After a rotation, the Unix time until which a previous certificate or secret works, or
             0 if none does.
         prefixes: The pairs of a bucket and a prefix that an access key is restricted to, as in `AccessKey`.
         volumes: The scope of a certificate, as in `create_credential`. Empty if it has none.
+        trees: The file trees that an access key was given, as in `AccessKey`.
+        secrets: Why a certificate may read the secrets of access keys: `"admin"`, `"gateway"`, or
+            `"inherited"` from a release before 0.7.0. Empty if it may not.
+        lifetime: The seconds for which a rotation renews the credential, or 0 if it does not expire.
+        created: The Unix time of its creation, or 0 if that is not recorded.
+        last_used: The Unix time of its last use, up to ten minutes too early, or 0 if none is recorded.
     """
 
     name: str
@@ -649,10 +655,17 @@ class CredentialView(WireStruct, frozen=True):
     overlap_ends: float = 0.0
     prefixes: tuple[tuple[str, str], ...] = ()
     volumes: tuple[str, ...] = ()
+    trees: tuple[str, ...] = ()
+    secrets: str = ""
+    lifetime: float = 0.0
+    created: float = 0.0
+    last_used: float = 0.0
 
     @property
     def state(self) -> str:
-        """One of `"valid"` and `"revoked"`, or for the role `join` also `"used"` and `"over"` (expired)."""
+        """`"valid"`, `"revoked"` or `"expired"`. For the role `join`, `"used"` or `"over"` (expired)."""
+        if self.is_over and self.role != "join":
+            return "expired"
         return "revoked" if self.revoked else "used" if self.node else "over" if self.is_over else "valid"
 
     @property
@@ -678,6 +691,8 @@ class AccessKeyView(WireStruct, frozen=True, tag=152):
     secret: str
     previous: tuple[tuple[str, float], ...] = ()  # Rotated secrets, each with the end of its overlap.
     prefixes: tuple[tuple[str, str], ...] = ()
+    trees: tuple[str, ...] = ()
+    ends: float = 0.0
 
     def __repr__(self) -> str:
         return f"<AccessKeyView {self.name}>"
@@ -704,6 +719,9 @@ class CreateExtendedKey(CreateAccessKey, frozen=True, tag=210):
 
     prefixes: tuple[tuple[str, str], ...] = ()
     secret: str | None = None  # None requests a derived secret.
+    has_explicit_prefixes: bool = False  # The user has marked each prefix without a final slash with `*`.
+    trees: tuple[str, ...] = ()  # Sent from level 9, like `lifetime`.
+    lifetime: float | None = None  # In seconds.
 
     def __repr__(self) -> str:
         return f"<CreateExtendedKey {self.name}>"
@@ -713,8 +731,8 @@ class FetchAccessKey(Request[AccessKeyView], frozen=True, tag=151):
     """A request for an access key and its secret.
 
     The node first catches up with the leader, so it never returns a key that was already revoked. Fails with
-    NotFound, or with PermissionDenied if the key's role exceeds the caller's or if the key has prefixes
-    that the caller would ignore.
+    NotFound, or with PermissionDenied if the caller is neither an admin nor a gateway, if the key's role
+    exceeds the caller's, or if the key has prefixes that the caller would ignore.
     """
 
     name: str

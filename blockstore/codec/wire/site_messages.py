@@ -102,6 +102,8 @@ class KeyScope(WireStruct, frozen=True):
     buckets: tuple[str, ...]
     prefixes: tuple[tuple[str, str], ...]
     revoked: bool
+    trees: tuple[str, ...] = ()
+    lifetime: float = 0.0
 
 
 class KeyScopes(WireStruct, frozen=True, tag=168):

@@ -50,6 +50,10 @@ class ClusterObserver(Protocol):
 
     def live_nodes(self) -> frozenset[NodeId]: ...
 
+    def read_clocks(self) -> dict[NodeId, float]:
+        """Return the Unix time by the clock of each live node whose heartbeats this node receives."""
+        ...
+
     def eligible_owners(self) -> frozenset[NodeId]:
         """Return the live nodes that should own volumes."""
         ...

@@ -1,35 +1,30 @@
-"""Handlers for requests that rotate credentials and node keys, and the task that ends overlaps."""
+"""Handlers for requests that rotate credentials and node keys."""
 
 from __future__ import annotations
 
-import logging
-
-import trio
-
-from blockstore import config
 from blockstore.codec.access_key import is_access_key
 from blockstore.codec.files.control_record import Transaction
 from blockstore.codec.messages import ConfirmNodeKey, CredentialRotated, Ok, RegisterNodeKey, RotateCredential
 from blockstore.control.handlers.context import CallContext, Response
+from blockstore.control.handlers.credential_clock import find_starting_time
 from blockstore.control.handlers.submit import audit_event, submit_change
-from blockstore.control.transactions import credential_rotation, credentials, node_keys
-from blockstore.errors import BlockStoreError, InvalidRequest, Unavailable
+from blockstore.control.state.terms import find_terms
+from blockstore.control.transactions import credential_rotation, credential_terms, credentials, node_keys
+from blockstore.errors import InvalidRequest, Unavailable
 from blockstore.runtime.interfaces import IncomingCall
 from blockstore.runtime.net.tls import fingerprint_of
 
-log = logging.getLogger("blockstore.control")
-
-CLOCK_CHECK_SECONDS = 10.0
-"""The longest sleep during an overlap, so that a change of the wall clock is noticed."""
-RETRY_SECONDS = 0.25
-
 
 async def rotate_credential(context: CallContext, call: IncomingCall, message: RotateCredential) -> Response:
-    """Rotate a certificate or an access key, and respond with its new state."""
+    """Rotate and renew a certificate or an access key, and respond with its new state."""
     views, wall = context.replica.views, context.clock.wall
 
     def build() -> Transaction | None:
-        return credential_rotation.rotate_credential(views, message, call.peer, wall())
+        terms, renewed = find_terms(views, message.name), None
+        if message.lifetime is not None or terms.lifetime:
+            lifetime = terms.lifetime if message.lifetime is None else message.lifetime
+            renewed = credential_terms.with_lifetime(terms, lifetime, find_starting_time(context))
+        return credential_rotation.rotate_credential(views, message, call.peer, wall(), renewed)
 
     overlap = f"{message.overlap:,.0f} s"
     event = audit_event(context, call, "credential-rotated", subject=message.name, detail=overlap)
@@ -38,27 +33,6 @@ async def rotate_credential(context: CallContext, call: IncomingCall, message: R
     has_secret = is_access_key(view.fingerprint) and view.fingerprint == message.fingerprint
     key = credentials.get_access_key(views, message.name, call.peer) if has_secret else None
     return CredentialRotated(view, key), ()
-
-
-async def end_overlaps(context: CallContext) -> None:
-    """Remove previous fingerprints when their overlaps end, while this node is the leader."""
-    replica, clock = context.replica, context.clock
-    while True:
-        revision, due = replica.revision, credential_rotation.next_overlap_end(replica.views)
-        if due is None:
-            await replica.changed(revision, "credential/")
-        elif clock.wall() < due:
-            with trio.move_on_after(max(0.0, min(due - clock.wall(), CLOCK_CHECK_SECONDS))):
-                await replica.changed(revision, "credential/")
-        else:
-            if replica.raft.is_leader:
-                ending = credential_rotation.end_overlaps(replica.views, clock.wall(), replica.next_request())
-                try:
-                    await replica.submit(ending, clock.now() + config.ATTEMPT_SECONDS)
-                    continue
-                except BlockStoreError as error:
-                    log.info("overlap_end_retry why=%s", error)
-            await clock.sleep_until(clock.now() + RETRY_SECONDS)
 
 
 async def register_node_key(context: CallContext, call: IncomingCall, message: RegisterNodeKey) -> Response:

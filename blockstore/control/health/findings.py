@@ -42,7 +42,9 @@ class HealthCode:
     """A health code, and how its findings appear in the summary. A check may adapt a copy to one finding."""
 
     name: str
-    subject: Literal["", "node", "machine", "link", "disk", "class", "volume", "policy", "pattern"]
+    subject: Literal[
+        "", "node", "machine", "link", "disk", "class", "volume", "policy", "pattern", "credential"
+    ]
     concern: Concern
     headline: str | None = None
     """A short form of `Finding.what`, with {} for the subject. Empty if the state of the data covers it."""

@@ -134,6 +134,8 @@ def _check_subject(views: Views, record: MuteRecord, codes: Mapping[str, str]) -
             exists = views.volume_by_name(subject) is not None or views.archive(subject) is not None
         case "policy":
             exists = views.policy(subject) is not None
+        case "credential":
+            exists = views.credential(subject) is not None
         case "pattern":
             exists = views.limit(subject) is not None
         case _:

@@ -16,17 +16,31 @@ from typing import Final
 from msgspec.structs import replace
 
 from blockstore.codec.access_key import is_access_key
+from blockstore.codec.feature_level import LEVEL_WITH_SEPARATE_AUDIT_LOGS
 from blockstore.codec.files.control_record import AuditRecord, Transaction, decode_record, encode_record
 from blockstore.codec.messages import AuditEvent, AuditTrail, FetchAuditTrail
 from blockstore.codec.scope import Scope, drop_reading, find_role
-from blockstore.control.state.audit_kinds import CHANGES, KINDS, OBJECTS, RESTORES, ROUTINE, SECRETS
+from blockstore.control.state.audit_kinds import (
+    ADMIN,
+    COMBINED,
+    KINDS,
+    OBJECTS,
+    RESTORES,
+    ROUTINE,
+    SECRETS,
+    SNAPSHOTS,
+    VOLUMES,
+)
 from blockstore.control.state.machine import VersionedValue
 from blockstore.control.state.views import Views
 from blockstore.errors import InvalidRequest
 from blockstore.runtime.interfaces import Peer
 
-EVENTS_MAX = {CHANGES: 5_000, RESTORES: 1_000, ROUTINE: 2_000, OBJECTS: 5_000, SECRETS: 2_000}
-"""The size of each log. The role `edit` cannot write to `CHANGES`."""
+EVENTS_MAX = {
+    ADMIN: 5_000, VOLUMES: 5_000, SNAPSHOTS: 5_000, COMBINED: 5_000, RESTORES: 1_000, ROUTINE: 2_000,
+    OBJECTS: 5_000, SECRETS: 2_000,
+}  # fmt: skip
+"""The size of each log. Only admins and nodes write to `ADMIN`, and the role `edit` not to `VOLUMES`."""
 
 CATCH_UP_MAX: Final = 32
 """The most events that one append drops in addition to those that it replaces."""
@@ -53,7 +67,8 @@ def with_events(views: Views, transaction: Transaction, events: Sequence[AuditRe
     """Extend a transaction to append events and drop the oldest ones."""
     request = transaction.request
     stem = f"{views.revision:010x}-{request.session:x}-{request.number:x}"
-    logs = [KINDS[event.code][0] for event in events]
+    are_separate = views.common_level() >= LEVEL_WITH_SEPARATE_AUDIT_LOGS
+    logs = [_list_logs(event.code)[-1 if are_separate else 0] for event in events]
     puts = [
         (f"{log}{stem}-{index:03x}", encode_record(event))
         for index, (log, event) in enumerate(zip(logs, events, strict=True))
@@ -63,6 +78,12 @@ def with_events(views: Views, transaction: Transaction, events: Sequence[AuditRe
         n_excess = min(views.state.count(log) + n_new - EVENTS_MAX[log], n_new + CATCH_UP_MAX)
         deletes += [key for key, _ in islice(views.state.prefixed(log), max(0, n_excess))]
     return replace(transaction, puts=(*transaction.puts, *puts), deletes=(*transaction.deletes, *deletes))
+
+
+def _list_logs(code: str) -> tuple[str, ...]:
+    """Return the logs that may hold events of a kind, the current one last."""
+    log = KINDS[code][0]
+    return (COMBINED, log) if log in (ADMIN, VOLUMES, SNAPSHOTS) else (log,)
 
 
 def describe(event: AuditRecord) -> str:
@@ -84,7 +105,7 @@ def find_page(views: Views, query: FetchAuditTrail, scope: Scope = ()) -> AuditT
     """
     if query.code and query.code not in KINDS:
         raise InvalidRequest(f"{query.code!r} is not a kind of audit event. Use {', '.join(KINDS)}.")
-    logs = [KINDS[query.code][0]] if query.code else list(EVENTS_MAX)
+    logs = _list_logs(query.code) if query.code else tuple(EVENTS_MAX)
     events: list[AuditEvent] = []
     changeable = drop_reading(scope)
     n_bytes, position = 0, max(query.after, views.revision)
@@ -106,10 +127,9 @@ def find_page(views: Views, query: FetchAuditTrail, scope: Scope = ()) -> AuditT
         for log in logs
         if views.state.count(log) >= EVENTS_MAX[log]
     }
-    dropped = tuple(
-        (code, oldest[log]) for code, (log, _) in KINDS.items() if log in oldest and query.code in ("", code)
-    )
-    return AuditTrail(tuple(events), position, dropped)
+    codes = [query.code] if query.code else KINDS
+    dropped = {code: oldest[log] for code in codes for log in _list_logs(code) if log in oldest}
+    return AuditTrail(tuple(events), position, tuple(dropped.items()))
 
 
 def _items_after(views: Views, logs: Sequence[str], after: int) -> Iterator[VersionedValue]:

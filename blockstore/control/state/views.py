@@ -40,6 +40,7 @@ from blockstore.codec.files.control_record import (
     FetchedSecretRecord,
     GuardRecord,
     JournalFloorRecord,
+    LastUseRecord,
     LimitRecord,
     MirrorRecord,
     MuteRecord,
@@ -53,6 +54,7 @@ from blockstore.codec.files.control_record import (
     ScheduleRecord,
     SettingsBaseRecord,
     SiteRecord,
+    TermsRecord,
     VolumeRecord,
     decode_record,
 )
@@ -142,6 +144,14 @@ def name_key(name: str) -> str:
 
 def credential_key(name: str) -> str:
     return f"credential/{name}"
+
+
+def terms_key(credential: str) -> str:
+    return f"terms/{credential}"
+
+
+def last_use_key(credential: str) -> str:
+    return f"used/{credential}"
 
 
 def fetched_secret_key(access_key: str, credential: str) -> str:
@@ -405,6 +415,12 @@ class Views:
 
     def credential(self, name: str) -> CredentialRecord | None:
         return self._find(credential_key(name), CredentialRecord)
+
+    def terms(self, credential: str) -> TermsRecord | None:
+        return self._find(terms_key(credential), TermsRecord)
+
+    def last_use(self, credential: str) -> LastUseRecord | None:
+        return self._find(last_use_key(credential), LastUseRecord)
 
     def fetched_secret(self, access_key: str, credential: str) -> FetchedSecretRecord | None:
         return self._find(fetched_secret_key(access_key, credential), FetchedSecretRecord)

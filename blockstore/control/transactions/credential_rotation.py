@@ -17,12 +17,13 @@ from blockstore.codec.files.control_record import (
     ExtendedKeyRecord,
     RotatedCredentialRecord,
     ScopedCredentialRecord,
+    TermsRecord,
     Transaction,
 )
 from blockstore.codec.messages import RotateCredential
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import Views, credential_key
-from blockstore.control.transactions import key_options
+from blockstore.control.transactions import credential_terms, key_options
 from blockstore.control.transactions.commands import FINGERPRINT
 from blockstore.control.transactions.credentials import JOIN, check_unregistered
 from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed
@@ -39,11 +40,12 @@ ENDED_PER_TRANSACTION_MAX: Final = 4
 
 
 def rotate_credential(
-    views: Views, message: RotateCredential, caller: Peer, now: float
+    views: Views, message: RotateCredential, caller: Peer, now: float, renewed: TermsRecord | None = None
 ) -> Transaction | None:
     """Build a transaction that rotates a credential at wall-clock time `now`, or None if that is done.
 
-    Earlier overlaps end no later than the new one, so an overlap of 0 ends all of them.
+    Earlier overlaps end no later than the new one, so an overlap of 0 ends all of them. `renewed`
+    replaces the credential's terms.
     """
     name, record = message.name, views.credential(message.name)
     if record is None or record.revoked:
@@ -72,6 +74,8 @@ def rotate_credential(
     rotated = _rotated_record(record, message, tuple(previous), views.cluster().grant_key)
     draft = TransactionBuilder(views)
     draft.put(credential_key(name), rotated)
+    if renewed is not None:
+        credential_terms.put_terms(draft, views, name, renewed)
     return draft.finish(message.request)
 
 

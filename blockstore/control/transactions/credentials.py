@@ -19,12 +19,19 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from blockstore.codec.access_key import ACCESS_KEY_PREFIX, check_secret, is_access_key, plain_role
+from blockstore.codec.access_key import (
+    ACCESS_KEY_PREFIX,
+    check_folder_prefix,
+    check_secret,
+    is_access_key,
+    plain_role,
+)
 from blockstore.codec.files.control_record import (
     JOIN_PREFIX,
     CredentialRecord,
     ExtendedKeyRecord,
     ScopedCredentialRecord,
+    TermsRecord,
     Transaction,
 )
 from blockstore.codec.messages import (
@@ -36,10 +43,12 @@ from blockstore.codec.messages import (
     SetScope,
 )
 from blockstore.codec.scope import Scope, check_scope, format_scope
+from blockstore.control.state.terms import find_terms
 from blockstore.control.state.transaction_builder import TransactionBuilder
-from blockstore.control.state.views import CLUSTER, Views, credential_key
-from blockstore.control.transactions import fetched_secrets, key_options
+from blockstore.control.state.views import CLUSTER, Views, credential_key, terms_key
+from blockstore.control.transactions import credential_terms, fetched_secrets, key_options
 from blockstore.control.transactions.commands import FINGERPRINT, check_name
+from blockstore.control.transactions.credential_terms import DEFAULT_TERMS
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, PermissionDenied
 from blockstore.ids import NodeId, RequestId
 from blockstore.runtime.interfaces import Peer
@@ -60,7 +69,14 @@ BUCKETS_MAX: Final = 100
 
 
 def create_credential(
-    views: Views, *, name: str, role: str, fingerprint: str, request: RequestId, scope: Scope | None = None
+    views: Views,
+    *,
+    name: str,
+    role: str,
+    fingerprint: str,
+    request: RequestId,
+    scope: Scope | None = None,
+    terms: TermsRecord = DEFAULT_TERMS,
 ) -> Transaction:
     """Build a transaction that registers a client certificate."""
     check_name(name)
@@ -75,7 +91,9 @@ def create_credential(
     if scope is not None:
         check_scope(scope, role)
         record = ScopedCredentialRecord(name, role, fingerprint, scope=scope)
-    return _register(views, record).finish(request)
+    if terms.secrets and role != "admin":
+        credential_terms.check_gateway(record)
+    return _register(views, record, terms).finish(request)
 
 
 def set_scope(views: Views, message: SetScope) -> Transaction | None:
@@ -124,23 +142,29 @@ def create_join_credential(views: Views, message: CreateCredential, now: float) 
         message.name, JOIN, JOIN_PREFIX + own, node_fingerprint=of_node, ends=now + JOIN_SECONDS,
         further_fingerprints=further,
     )  # fmt: skip
-    return _register(views, record).finish(message.request)
+    return _register(views, record, TermsRecord(now)).finish(message.request)
 
 
 def credential_views(views: Views, now: float) -> tuple[CredentialView, ...]:
     """Return a client-facing view of every credential, including revoked and expired ones."""
-    return tuple(
-        CredentialView(
-            record.name, record.role, record.fingerprint.removeprefix(JOIN_PREFIX), record.revoked,
-            record.buckets, record.ends, record.node, is_expired(record, now),
-            0.0 if record.revoked else max((until for _, until in record.overlaps), default=0.0),
-            key_options.prefixes_of(record), format_volumes(record),
-        )
-        for record in views.credentials()
+    return tuple(_build_view(views, record, now) for record in views.credentials())
+
+
+def _build_view(views: Views, record: CredentialRecord, now: float) -> CredentialView:
+    terms, use = find_terms(views, record.name), views.last_use(record.name)
+    return CredentialView(
+        record.name, record.role, record.fingerprint.removeprefix(JOIN_PREFIX), record.revoked,
+        record.buckets, record.ends or terms.ends, record.node, is_expired(record, now) or terms.has_expired,
+        0.0 if record.revoked else max((until for _, until in record.overlaps), default=0.0),
+        key_options.prefixes_of(record), format_volumes(record), terms.trees,
+        credential_terms.describe_secrets_right(record, terms), terms.lifetime, terms.created,
+        0.0 if use is None else use.when,
     )  # fmt: skip
 
 
-def create_access_key(views: Views, message: CreateAccessKey, spare_grant_key: bytes) -> Transaction | None:
+def create_access_key(
+    views: Views, message: CreateAccessKey, spare_grant_key: bytes, terms: TermsRecord = DEFAULT_TERMS
+) -> Transaction | None:
     """Build a transaction that registers an access key, and `spare_grant_key` if the cluster has none.
 
     Return None if the request supplies a secret and exactly this key exists.
@@ -167,6 +191,10 @@ def create_access_key(views: Views, message: CreateAccessKey, spare_grant_key: b
             check_secret(message.secret)
         if _is_registered(views, message):
             return None
+        if not message.has_explicit_prefixes:
+            for bucket, prefix in prefixes:
+                check_folder_prefix(bucket, prefix)
+        terms = replace(terms, trees=_trees_of(message))
         record = key_options.with_secret(
             ExtendedKeyRecord(
                 record.name, record.role, record.fingerprint, buckets=buckets, prefixes=prefixes
@@ -174,28 +202,36 @@ def create_access_key(views: Views, message: CreateAccessKey, spare_grant_key: b
             message.secret,
             views.cluster().grant_key or spare_grant_key,
         )
-    draft = _register(views, record)
+    draft = _register(views, record, terms)
     if not views.cluster().grant_key:
         draft.put(CLUSTER, replace(views.cluster(), grant_key=spare_grant_key))
     return draft.finish(message.request)
 
 
+def _trees_of(message: CreateAccessKey) -> tuple[str, ...]:
+    return tuple(sorted(set(message.trees))) if isinstance(message, CreateExtendedKey) else ()
+
+
 def _scope_of(message: CreateAccessKey) -> tuple[tuple[str, ...], tuple[tuple[str, str], ...]]:
-    """Return the requested buckets, including those of the prefixes, and the prefixes."""
+    """Return the requested buckets, including the trees and those of the prefixes, and the prefixes."""
     prefixes = (
         key_options.normalize_prefixes(message.prefixes) if isinstance(message, CreateExtendedKey) else ()
     )
-    return tuple(sorted({*message.buckets, *(bucket for bucket, _ in prefixes)})), prefixes
+    buckets = {*message.buckets, *_trees_of(message), *(bucket for bucket, _ in prefixes)}
+    return tuple(sorted(buckets)), prefixes
 
 
 def _is_registered(views: Views, message: CreateAccessKey) -> bool:
-    """Return True if a valid access key has the name, role, scope and supplied secret of the request."""
+    """Return True if a valid access key has the request's name, role, scope, lifetime and supplied secret."""
     record = views.credential(message.name)
     if not isinstance(message, CreateExtendedKey) or message.secret is None:
         return False
     if record is None or record.revoked or record.role != ACCESS_KEY_PREFIX + message.role:
         return False
     if (record.buckets, key_options.prefixes_of(record)) != _scope_of(message):
+        return False
+    terms = find_terms(views, record.name)
+    if (terms.trees, terms.lifetime) != (_trees_of(message), message.lifetime or 0.0):
         return False
     secret = key_options.secret_of(record, record.fingerprint, views.cluster().grant_key)
     return hmac.compare_digest(secret.encode(), message.secret.encode())
@@ -209,9 +245,18 @@ def revoke_credential(views: Views, *, name: str, request: RequestId) -> Transac
     record = views.credential(name)
     if record is None:
         raise NotFound(f"credential {name!r}", "credential", name)
-    if record.revoked:
-        return None
-    draft = TransactionBuilder(views)
+    return None if record.revoked else _revoke(views, record).finish(request)
+
+
+def expire(views: Views, record: CredentialRecord, request: RequestId) -> Transaction:
+    """Build a transaction that revokes a credential from `list_expiring`. A renewal makes it conflict."""
+    draft = _revoke(views, record)
+    draft.put(terms_key(record.name), replace(find_terms(views, record.name), has_expired=True))
+    return draft.finish(request)
+
+
+def _revoke(views: Views, record: CredentialRecord) -> TransactionBuilder:
+    name, draft = record.name, TransactionBuilder(views)
     if record.role == "admin":
         other_admins = [
             credential
@@ -228,7 +273,7 @@ def revoke_credential(views: Views, *, name: str, request: RequestId) -> Transac
     if is_access_key(record.fingerprint):
         fetched_secrets.forget_key(draft, views, name)
     draft.put(credential_key(name), key_options.without_ended_secrets(replace(record, revoked=True)))
-    return draft.finish(request)
+    return draft
 
 
 def get_access_key(views: Views, name: str, caller: Peer, *, knows_prefixes: bool = True) -> AccessKeyView:
@@ -236,9 +281,11 @@ def get_access_key(views: Views, name: str, caller: Peer, *, knows_prefixes: boo
 
     Raises:
         NotFound: The key does not exist or is revoked.
-        PermissionDenied: The key has a higher role than the caller, who would gain privileges from it. Or it
-            has prefixes, and the caller would ignore them and grant access to whole buckets.
+        PermissionDenied: The caller is neither an admin nor a gateway. Or the key has a higher role than the
+            caller, who would gain privileges from it. Or it has prefixes, and the caller would ignore them
+            and grant access to whole buckets.
     """
+    credential_terms.check_may_fetch_secrets(views, caller)
     record = views.credential(name)
     if record is None or record.revoked or not is_access_key(record.fingerprint):
         raise NotFound(f"access key {name!r}", "access key", name)
@@ -256,7 +303,10 @@ def get_access_key(views: Views, name: str, caller: Peer, *, knows_prefixes: boo
         ).with_remedy("Upgrade it.")
     secret = key_options.secret_of(record, record.fingerprint, grant_key)
     previous = [(key_options.secret_of(record, old, grant_key), until) for old, until in record.overlaps]
-    return AccessKeyView(name, role, record.buckets, secret, tuple(previous), prefixes)
+    terms = find_terms(views, name)
+    return AccessKeyView(
+        name, role, record.buckets, secret, tuple(previous), prefixes, terms.trees, terms.ends
+    )
 
 
 def get_created_key(views: Views, message: CreateAccessKey, caller: Peer) -> AccessKeyView:
@@ -280,7 +330,7 @@ def _check_role(role: str) -> None:
         raise InvalidRequest(f"{role!r} is not a valid role. Use {', '.join(ROLES)}, {MIRROR} or {JOIN}.")
 
 
-def _register(views: Views, record: CredentialRecord) -> TransactionBuilder:
+def _register(views: Views, record: CredentialRecord, terms: TermsRecord) -> TransactionBuilder:
     """Start a transaction that adds a credential, unless its name or fingerprint is taken."""
     name, fingerprint = record.name, record.fingerprint
     existing = views.credential(name)
@@ -289,6 +339,7 @@ def _register(views: Views, record: CredentialRecord) -> TransactionBuilder:
     check_unregistered(views, fingerprint.removeprefix(JOIN_PREFIX))
     draft = TransactionBuilder(views)
     draft.put(credential_key(name), record)
+    credential_terms.put_new_terms(draft, views, name, terms)
     return draft
 
 

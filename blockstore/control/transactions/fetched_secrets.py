@@ -13,7 +13,8 @@ from blockstore.codec.access_key import is_access_key
 from blockstore.codec.files.control_record import FetchedSecretRecord, Transaction
 from blockstore.control.state.audit_trail import credential_of
 from blockstore.control.state.transaction_builder import TransactionBuilder
-from blockstore.control.state.views import Views, credential_key, fetched_secret_key
+from blockstore.control.state.views import Views, credential_key, fetched_secret_key, terms_key
+from blockstore.control.transactions.credential_terms import check_may_fetch_secrets
 from blockstore.errors import PermissionDenied
 from blockstore.ids import RequestId
 from blockstore.runtime.interfaces import Peer
@@ -33,15 +34,18 @@ def is_unrecorded(views: Views, name: str, caller: Peer) -> bool:
 def record_fetch(views: Views, name: str, caller: Peer, request: RequestId) -> Transaction | None:
     """Build a transaction that records a fetch, unless that is unnecessary.
 
-    It conflicts with the caller's revocation, so `list_keys` is final once that has been committed.
+    It conflicts with the caller's revocation and with the loss of its right, so `list_keys` is final once
+    either has been committed.
     """
     key, certificate = views.credential(name), views.credential(caller.name)
     if key is None or not is_unrecorded(views, name, caller):
         return None
     if certificate is not None and certificate.revoked:
         raise PermissionDenied(f"The credential {caller.name!r} has been revoked.")
+    check_may_fetch_secrets(views, caller)
     draft = TransactionBuilder(views)
     draft.rely_on(credential_key(caller.name))
+    draft.rely_on(terms_key(caller.name))
     draft.rely_on(credential_key(name))
     draft.put(fetched_secret_key(name, caller.name), FetchedSecretRecord(key.fingerprint))
     return draft.finish(request)

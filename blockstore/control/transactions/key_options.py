@@ -53,7 +53,7 @@ def normalize_prefixes(pairs: Iterable[tuple[str, str]]) -> tuple[tuple[str, str
             )
         if prefix.endswith("*"):
             raise InvalidRequest(
-                f"The prefix {prefix!r} ends with '*', but it is not a pattern. Omit the '*'."
+                f"The prefix {prefix!r} is not a pattern, so it can have only one final '*'."
             )
     n_bytes = sum(len((bucket + prefix).encode()) for bucket, prefix in prefixes)
     if len(prefixes) > PREFIXES_MAX or n_bytes > PREFIXES_TOTAL_BYTES_MAX:

@@ -19,6 +19,7 @@ from blockstore.codec.access_key import is_access_key, plain_role
 from blockstore.codec.files.control_record import PairingRecord, SiteRecord, Transaction
 from blockstore.codec.messages import ChangeMirror, ChangeSite, KeyScope, KeyScopes, SetSiteRule, SiteState
 from blockstore.control.state.group_table import choose_policy
+from blockstore.control.state.terms import find_terms
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import Views, pairing_key, peer_key, site_key
 from blockstore.control.transactions import commands, mirror_records
@@ -41,9 +42,18 @@ def list_key_scopes(views: Views) -> KeyScopes:
     """Return what each access key permits."""
     return KeyScopes(
         tuple(
-            KeyScope(key.name, plain_role(key.role), key.buckets, prefixes_of(key), key.revoked)
+            KeyScope(
+                key.name,
+                plain_role(key.role),
+                key.buckets,
+                prefixes_of(key),
+                key.revoked,
+                terms.trees,
+                terms.lifetime,
+            )
             for key in views.credentials()
             if is_access_key(key.fingerprint)
+            for terms in [find_terms(views, key.name)]
         )
     )
 

@@ -36,7 +36,18 @@ log = logging.getLogger("blockstore.daemon")
 
 NAME = "control-copy"
 
-_URGENT_FOLDERS = ("", "node/", "disk/", "policy/", "name/", "deleted/", "clone/", "credential/", "counter/")
+_URGENT_FOLDERS = (
+    "",
+    "node/",
+    "disk/",
+    "policy/",
+    "name/",
+    "deleted/",
+    "clone/",
+    "credential/",
+    "terms/",
+    "counter/",
+)
 """The metadata folders that no other source can reconstruct. "" holds the cluster record."""
 
 

@@ -23,9 +23,10 @@ from blockstore.api.internal import resources_of
 from blockstore.api.store import Store
 from blockstore.client.access_keys import call_any_node
 from blockstore.client.cluster import HEDGE_SECONDS, ClusterSession
+from blockstore.client.gateway_requests import report_use
 from blockstore.client.scopes import require_whole_store
 from blockstore.codec.credential import Bundle, identity_of, read_bundle
-from blockstore.codec.messages import CertificateAccess, FetchAdmission
+from blockstore.codec.messages import CertificateAccess, FetchAdmission, ReportUse
 from blockstore.errors import BlockStoreError, InvalidRequest, PermissionDenied
 from blockstore.gateway.nbd.handshake import DeviceUse, NbdAccess
 from blockstore.gateway.nbd.retry import NbdRetry
@@ -122,6 +123,12 @@ class ControlPlaneAuthenticator:
             watch.n_connections -= 1
             if not watch.n_connections:
                 del self._watches[certificate, use]
+
+    async def report_use(
+        self, certificate: bytes, address: str, volume: VolumeId, *, is_change: bool
+    ) -> None:
+        """Let a node record that an admitted client has used a device."""
+        await report_use(self._cluster, ReportUse(identity_of(certificate)[1], address, volume, is_change))
 
     async def check_own(self, certificate: bytes) -> None:
         """Raise PermissionDenied unless the cluster admits the certificate."""

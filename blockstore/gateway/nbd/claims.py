@@ -56,6 +56,7 @@ class NbdClient:
 
     opened_at: int
     wrote_at: int = 0
+    has_unreported_write: bool = False  # See `use_reporter.py`.
 
 
 class ClientTracker:
@@ -81,7 +82,7 @@ class ClientTracker:
 
     def note_write(self, client: NbdClient) -> None:
         """Record that a connection has sent a write."""
-        client.wrote_at = self._clock
+        client.wrote_at, client.has_unreported_write = self._clock, True
         self._newest_writer_at = max(self._newest_writer_at, client.opened_at)
 
     def note_restart(self) -> None:

@@ -57,6 +57,10 @@ class NbdAuthenticator(Protocol):
 
     async def wait_until_revoked(self, certificate: bytes, use: DeviceUse | None = None) -> None: ...
 
+    async def report_use(
+        self, certificate: bytes, address: str, volume: VolumeId, *, is_change: bool
+    ) -> None: ...
+
 
 @dataclass(frozen=True, slots=True)
 class NegotiatedExport:

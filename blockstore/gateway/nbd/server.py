@@ -26,6 +26,7 @@ from blockstore.gateway.nbd.handshake import DeviceUse, NbdAuthenticator, NbdHan
 from blockstore.gateway.nbd.memory_budget import ConnectionMemoryBudget, SharedMemoryBudget
 from blockstore.gateway.nbd.stream import NbdDisconnected, NbdStream
 from blockstore.gateway.nbd.transmission import NbdRequestLoop
+from blockstore.gateway.nbd.use_reporter import NbdUseReporter
 from blockstore.gateway.nbd.writer_tokens import WriterTokenStore
 from blockstore.runtime.gateway_sockets import accept, is_on_loopback
 from blockstore.runtime.net.sockets import listen_unix, tune_unix
@@ -201,6 +202,7 @@ class _NbdServer:
     ) -> None:
         """Perform the NBD handshake, then serve the connection's requests."""
         handshake = NbdHandshake(connection.stream, self._exports, may_write=self._may_write)
+        address = "" if gate is None else connection.stream.socket.getpeername()[0]
         with connection.negotiating:
             await handshake.greet()
             if gate is not None and (certificate := await handshake.start_tls(gate)) is not None:
@@ -214,10 +216,16 @@ class _NbdServer:
         connection.session = export.session
         with nullcontext() if export.at else self._exports.presence.connected(export.session.name):
             requests = NbdRequestLoop(connection.stream, connection.budget, negotiated)
+            reporter = None
+            if gate is not None and certificate is not None:
+                reporter = NbdUseReporter(gate, certificate, address, export.session.volume, requests.client)
+                watching.start_soon(reporter.run)
             try:
                 await requests.serve_requests(connection.receiving)
             finally:
                 await export.disconnect(requests.client, is_clean=requests.has_disconnected)
+                if reporter is not None:
+                    await reporter.report()
 
 
 async def _disconnect_when_revoked(

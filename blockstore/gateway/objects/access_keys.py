@@ -5,7 +5,8 @@ If that does not respond within a second, the key stays valid and is refreshed e
 15 minutes after its last confirmation.
 
 Unauthenticated clients choose the names that are looked up. Unknown names therefore have their own cache and
-concurrency limit, so they can neither evict valid keys nor delay their renewal.
+concurrency limit, so they can neither evict valid keys nor delay their renewal. For the same reason, a
+lookup is no use of the key: the cache reports one to the nodes only for a right secret, once a minute.
 """
 
 from __future__ import annotations
@@ -17,9 +18,12 @@ from dataclasses import dataclass, field, replace
 
 import trio
 
+from blockstore.api.internal import resources_of
 from blockstore.api.store import Store
 from blockstore.bounded_cache import BoundedDict
 from blockstore.client.access_keys import AccessKey, is_valid_key_name
+from blockstore.client.gateway_requests import REPORT_INTERVAL_SECONDS, report_use
+from blockstore.codec.messages import ReportUse
 from blockstore.errors import BlockStoreError, NotFound, PermissionDenied, Unavailable
 
 log = logging.getLogger("blockstore.gateway")
@@ -67,6 +71,7 @@ class AccessKeyCache:
         self._cache = BoundedDict[str, _CachedKey](KEYS_MAX)
         self._unknown_until = BoundedDict[str, float](KEYS_MAX)
         self._recheck_at = BoundedDict[str, float](KEYS_MAX)
+        self._report_at = BoundedDict[str, float](KEYS_MAX)
         self._fetches: dict[str, _Fetch] = {}
         self._fetch_slots = trio.Semaphore(FETCHES_MAX)
 
@@ -96,8 +101,14 @@ class AccessKeyCache:
 
         A secret that matches none may be newer than the cached key, so the key is looked up again.
         """
-        if _accepts(key, is_secret):
-            return True
+        if not _accepts(key, is_secret) and not await self._accepts_after_recheck(key, is_secret):
+            return False
+        if (now := trio.current_time()) >= self._report_at.get(key.name, now):
+            self._report_at.keep(key.name, now + REPORT_INTERVAL_SECONDS)
+            await report_use(resources_of(self._store).cluster, ReportUse(key.name))
+        return True
+
+    async def _accepts_after_recheck(self, key: AccessKey, is_secret: Callable[[str], bool]) -> bool:
         name, now = key.name, trio.current_time()
         if (fetch := self._fetches.get(name)) is not None:
             await fetch.finished.wait()
@@ -168,7 +179,7 @@ class AccessKeyCache:
 
 
 def _permissions_of(key: AccessKey) -> tuple[object, ...]:
-    return key.role, key.buckets, key.prefixes
+    return key.role, key.buckets, key.prefixes, key.trees
 
 
 def _accepts(key: AccessKey, is_secret: Callable[[str], bool]) -> bool:

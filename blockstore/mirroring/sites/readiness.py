@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
+from blockstore.client.access_keys import format_restrictions
 from blockstore.codec.messages import KeyScope, MirrorView, RoleState
 from blockstore.codec.wire.role_messages import DEMOTED, MIRROR, PRIMARY
 from blockstore.control.health.checks.mirrors import GRACE_SECONDS
@@ -174,12 +175,10 @@ def check_keys(
 
 def _format_options(key: KeyScope, local_names: dict[str, str]) -> str:
     """Return the options of `credential create` for a key, with the local names of its buckets."""
-    limited = {bucket for bucket, _ in key.prefixes}
-    scope = [local_names.get(bucket, bucket) for bucket in key.buckets if bucket not in limited]
-    scope += [f"{local_names.get(bucket, bucket)}/{prefix}" for bucket, prefix in key.prefixes]
-    return shlex.join(
-        ["--role", key.role, *(word for entry in sorted(scope) for word in ("--bucket", entry))]
-    )
+    buckets = [local_names.get(bucket, bucket) for bucket in key.buckets]
+    prefixes = [(local_names.get(bucket, bucket), prefix) for bucket, prefix in key.prefixes]
+    trees = [local_names.get(tree, tree) for tree in key.trees]
+    return shlex.join(["--role", key.role, *format_restrictions(buckets, prefixes, trees, key.lifetime)])
 
 
 def _advise_sync(code: str, record: MirrorView, message: str) -> MirrorFinding:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import socket
 import ssl
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Final, Protocol
 
 import trio
@@ -320,6 +321,9 @@ class RpcServerConnection:
             raise PermissionDenied("Authentication failed with an internal error.").with_remedy(
                 "See the node's log."
             ) from error
+        if peer.kind == "client" and peer.fingerprint:
+            is_tcp = self.name.startswith("tcp://")
+            peer = replace(peer, address=self.name[len("tcp://") :].rpartition(":")[0] if is_tcp else "local")
         self.name = f"{peer} at {self.name}"
         self._listener.admit(self, peer)
         self.peer = peer

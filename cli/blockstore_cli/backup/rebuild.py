@@ -24,6 +24,7 @@ from blockstore.backup.restore.bucket import ObjectSelection
 from blockstore.backup.restore.target import fetch_volume, fetch_volume_views
 from blockstore.backup.set_rights import SavedCredential
 from blockstore.backup.volume import BackupVolume
+from blockstore.client.access_keys import format_restrictions
 from blockstore.errors import Corrupt, PermissionDenied
 from blockstore_cli.backup.archive import attach_and_report
 from blockstore_cli.backup.rebuild_snapshots import replay_volume
@@ -32,7 +33,6 @@ from blockstore_cli.backup.restore_device import restore_device
 from blockstore_cli.backup.restore_history import RebuiltHistories
 from blockstore_cli.backup.restore_tree import restore_tree
 from blockstore_cli.backup.unlock import key_option, repository_at_option, unlock_repository
-from blockstore_cli.cluster.access_key import format_scope
 from blockstore_cli.files.change_output import format_undo_command
 from blockstore_cli.files.version_output import without_locks_option
 from blockstore_cli.output import format_table, print_notice, print_result
@@ -71,10 +71,9 @@ def _format_command(entry: SavedCredential) -> str:
     words = ["blockstore", "credential", "create", name, "--role", entry.plain_role]
     for value in entry.volumes:
         words += ["--volume", value]
+    words += ["--s3"] * entry.is_access_key + ["--gateway"] * (entry.secrets == "gateway")
+    words += format_restrictions(entry.buckets or (), entry.prefixes, entry.trees, entry.lifetime)
     if entry.is_access_key:
-        words.append("--s3")
-        for value in format_scope(entry.buckets or (), entry.prefixes):
-            words += ["--bucket", value]
         # With standard input, the first of several pasted commands would take the second for its secret.
         words += ["--secret-file", f"{name}.secret"]
     return shlex.join(words)

@@ -8,7 +8,8 @@ from collections.abc import Sequence
 
 import click
 
-from blockstore.client.access_keys import SECRET_FILE_BYTES_MAX, AccessKey, secret_of_file
+from blockstore import CredentialView
+from blockstore.client.access_keys import SECRET_FILE_BYTES_MAX, AccessKey, format_scope, secret_of_file
 from blockstore.errors import InvalidRequest
 
 secret_file_option = click.option(
@@ -58,25 +59,25 @@ def split_scope(values: Sequence[str]) -> tuple[list[str], list[tuple[str, str]]
     return buckets, prefixes
 
 
-def format_scope(buckets: Sequence[str], prefixes: Sequence[tuple[str, str]]) -> list[str]:
-    """Return the values of `--bucket` that describe a key's buckets and prefixes."""
-    limited = {bucket for bucket, _ in prefixes}
-    whole = [bucket for bucket in buckets if bucket not in limited]
-    return sorted([*whole, *(f"{bucket}/{prefix}" for bucket, prefix in prefixes)])
+def describe_scope(key: AccessKey | CredentialView) -> list[str]:
+    """Return the buckets, prefixes and trees that a key is restricted to."""
+    return [*format_scope(key.buckets, key.prefixes, key.trees), *(f"{tree} (tree)" for tree in key.trees)]
 
 
-def report_scope(buckets: Sequence[str], prefixes: Sequence[tuple[str, str]]) -> dict[str, object]:
-    """Return the JSON fields that describe a key's buckets and prefixes."""
+def report_scope(key: AccessKey | CredentialView) -> dict[str, object]:
+    """Return the JSON fields that describe a key's restrictions."""
     return {
-        "buckets": list(buckets),
-        "prefixes": [{"bucket": bucket, "prefix": prefix} for bucket, prefix in prefixes],
+        "buckets": list(key.buckets),
+        "prefixes": [{"bucket": bucket, "prefix": prefix} for bucket, prefix in key.prefixes],
+        "trees": list(key.trees),
+        "ends": key.ends or None,
     }
 
 
 def report_key(key: AccessKey, *, is_supplied: bool) -> dict[str, object]:
     """Return the JSON fields of a created or rotated key. A supplied secret is never printed."""
     secret = None if is_supplied else key.secret
-    return {"name": key.name, "role": key.role, **report_scope(key.buckets, key.prefixes), "secret": secret}
+    return {"name": key.name, "role": key.role, **report_scope(key), "secret": secret}
 
 
 def format_exports(key: AccessKey, *, is_supplied: bool) -> str:

@@ -15,18 +15,18 @@ from blockstore.config import OPERATION_SECONDS
 from blockstore.daemon.setup.admin_recovery import recover_admin
 from blockstore.daemon.setup.node_directory import NodeDirectory
 from blockstore_cli.cluster.access_key import (
+    describe_scope,
     format_exports,
-    format_scope,
     read_supplied_secret,
     report_key,
-    report_scope,
     secret_file_option,
     split_scope,
 )
-from blockstore_cli.cluster.rotation import rotate
-from blockstore_cli.output import confirm, format_table, print_notice, print_result
+from blockstore_cli.cluster.credential_list import list_credentials
+from blockstore_cli.cluster.rotation import describe_expiry, rotate
+from blockstore_cli.output import confirm, print_notice, print_result
+from blockstore_cli.quantities import DURATION
 from blockstore_cli.settings import CommandGroup, LocalCommand, example, settings
-from blockstore_cli.timestamps import format_timestamp
 
 
 @click.group(cls=CommandGroup)
@@ -34,6 +34,7 @@ def credential() -> None:
     """Manage credentials and S3 access keys."""
 
 
+credential.add_command(list_credentials)
 credential.add_command(rotate)
 
 _VOLUME_HELP = (
@@ -47,11 +48,13 @@ _VOLUME_HELP = (
     epilog=example(
         "blockstore credential create trainer --role read --out trainer.pem",
         "blockstore credential create vision --role write --volume 'vision-*' --volume imagenet:read",
+        "blockstore credential create contractor --role read --s3 --bucket photos --expires 30d",
+        "blockstore credential create s3-gateway --role write --gateway",
         "blockstore credential create node-2 --role join",
         "blockstore credential create photos-app --role edit --s3 --bucket photos",
         "blockstore credential create user-7 --role edit --s3 --bucket photos/users/7/",
         "blockstore credential create minioadmin --role write --s3 --secret-file secret.txt",
-        "blockstore credential create gateway --role edit --host nbd.example.org --host 10.0.0.5",
+        "blockstore credential create nbd-gateway --role edit --host nbd.example.org --host 10.0.0.5",
     ),
 )
 @click.argument("name")
@@ -79,10 +82,20 @@ _VOLUME_HELP = (
     multiple=True,
     metavar="BUCKET[/PREFIX]",
     help=(
-        "Limit the access key to this bucket, or to the names in it that begin with PREFIX. Requires --s3. "
-        "Can be repeated."
+        "Limit the access key to this bucket, or to the names in it that begin with PREFIX, which must end "
+        "with / or *. Requires --s3. Can be repeated."
     ),
 )
+@click.option(
+    "--tree",
+    "trees",
+    multiple=True,
+    help="Like --bucket, for a file tree. The key can read all of its files in the web UI.",
+)
+@click.option(
+    "--expires", type=DURATION, help="Revoke it after this time, such as 30d, unless it is rotated."
+)
+@click.option("--gateway", is_flag=True, help="Allow reading the secrets of access keys, for `s3 serve`.")
 @click.option("--volume", "volumes", multiple=True, metavar="PATTERN[:ROLE]", help=_VOLUME_HELP)
 @click.option(
     "--host",
@@ -110,6 +123,9 @@ def create(
     s3: bool,
     secret_file: str | None,
     buckets: tuple[str, ...],
+    trees: tuple[str, ...],
+    expires: float | None,
+    gateway: bool,
     volumes: tuple[str, ...],
     hosts: tuple[str, ...],
     nodes: int,
@@ -128,8 +144,11 @@ def create(
         raise click.UsageError(
             "--out cannot be combined with --s3. Access keys are printed, not written to a file."
         )
-    if buckets and not s3:
-        raise click.UsageError("--bucket requires --s3. To limit a certificate, use --volume.")
+    if (buckets or trees) and not s3:
+        option = "--bucket" if buckets else "--tree"
+        raise click.UsageError(f"{option} requires --s3. To limit a certificate, use --volume.")
+    if gateway and (s3 or volumes):
+        raise click.UsageError("--gateway cannot be combined with --s3 or --volume.")
     if volumes and s3:
         raise click.UsageError("--volume cannot be combined with --s3. To limit an access key, use --bucket.")
     if secret_file is not None and not s3:
@@ -141,17 +160,19 @@ def create(
     if replace and (s3 or role != "join"):
         raise click.UsageError("--replace requires --role join.")
     if s3:
-        _create_access_key(name, role, buckets, secret_file)
+        _create_access_key(name, role, buckets, trees, secret_file, expires)
         return
     path = out or Path(f"{name}.pem")
     with settings().open() as store:
         created = store.create_credential(
-            name, role, path, volumes=volumes or None, hosts=hosts, nodes=nodes, replace=replace
-        )
+            name, role, path, volumes=volumes or None, hosts=hosts, nodes=nodes, replace=replace,
+            gateway=gateway, expires_in=expires,
+        )  # fmt: skip
         if volumes:
             _warn_about_scope(store, name)
     rights = f"the role {created.role}" + (f" for {', '.join(created.volumes)}" if volumes else "")
     message = f"Created credential {created.name} with {rights} in {path}. Keep this file secret."
+    message += describe_expiry(created.ends)
     if role == "join":
         message = (
             f"Created credential {created.name}, which lets one machine join within an hour. {path} contains "
@@ -167,6 +188,7 @@ def create(
             "fingerprint": created.fingerprint,
             "file": str(path),
             "volumes": list(created.volumes),
+            "ends": created.ends or None,
         },
         message,
     )
@@ -189,6 +211,28 @@ def set_scope(name: str, volumes: tuple[str, ...]) -> None:
     print_result({"name": name, "volumes": list(volumes)}, f"{name} is limited to {', '.join(volumes)}.")
 
 
+@credential.command("set-gateway", epilog=example("blockstore credential set-gateway trainer off"))
+@click.argument("name")
+@click.argument("setting", type=click.Choice(["on", "off"]))
+def set_gateway(name: str, setting: str) -> None:
+    """Grant or remove a certificate's right to read the secrets of access keys."""
+    with settings().open() as store:
+        store.set_credential_gateway(name, setting == "on")
+        keys = [] if setting == "on" else store.fetched_access_keys(name)
+    summary = f"{name} can{'' if setting == 'on' else 'not'} read the secrets of access keys."
+    print_result(
+        {"name": name, "gateway": setting == "on", "fetched_access_keys": keys},
+        "\n".join([summary, *_advise_rotation(keys)]),
+    )
+
+
+def _advise_rotation(keys: list[str]) -> list[str]:
+    """Return the lines that name the access keys whose secrets a certificate has fetched."""
+    heading = "It has fetched the secrets of these access keys, which still work. Rotate them:"
+    commands = [f"  blockstore credential rotate {shlex.quote(key)} --overlap 0" for key in keys]
+    return [heading, *commands] if keys else []
+
+
 def _warn_about_scope(store: blockstore.Store, name: str) -> None:
     for warning in run_on_store(
         store, lambda opened: fetch_scope_warnings(opened.cluster, name, OPERATION_SECONDS)
@@ -196,64 +240,33 @@ def _warn_about_scope(store: blockstore.Store, name: str) -> None:
         print_notice(f"warning: {warning}")
 
 
-def _create_access_key(name: str, role: str, scope: tuple[str, ...], secret_file: str | None) -> None:
+def _create_access_key(
+    name: str,
+    role: str,
+    scope: tuple[str, ...],
+    trees: tuple[str, ...],
+    secret_file: str | None,
+    expires: float | None,
+) -> None:
     """Create an S3 access key and print client setup instructions, with the secret if it was generated."""
     buckets, prefixes = split_scope(scope)
     secret = None if secret_file is None else read_supplied_secret(secret_file)
     with settings().open(create=True) as store:
-        key = store.create_access_key(name, role, buckets=buckets, prefixes=prefixes, secret=secret)
+        key = store.create_access_key(
+            name, role, buckets=buckets, prefixes=prefixes, trees=trees, secret=secret, expires_in=expires
+        )
     is_supplied = secret is not None
-    rights = f"the role {key.role} for {', '.join(format_scope(key.buckets, key.prefixes)) or 'all buckets'}"
+    rights = f"the role {key.role} for {', '.join(describe_scope(key)) or 'all buckets'}"
     summary = (
         f"Access key {key.name} is ready, with {rights}."
         if is_supplied
         else f"Created access key {key.name} with {rights}. The secret is shown only once."
-    )
+    ) + describe_expiry(key.ends)
     print_result(
         report_key(key, is_supplied=is_supplied),
         f"{summary} Configure S3 clients with:\n{format_exports(key, is_supplied=is_supplied)}\n  "
         "export AWS_ENDPOINT_URL=http://127.0.0.1:9000  # or where `blockstore s3 serve` listens",
     )
-
-
-@credential.command("list", epilog=example("blockstore credential list"))
-def list_credentials() -> None:
-    """List credentials and access keys with their roles and volumes."""
-    with settings().open() as store:
-        credentials = store.credentials()
-    report = [
-        {
-            "name": entry.name, "role": entry.role, "fingerprint": entry.fingerprint,
-            "revoked": entry.revoked,
-            "s3": entry.is_access_key, **report_scope(entry.buckets, entry.prefixes), "state": entry.state,
-            "ends": entry.ends or None, "node": entry.node or None,
-            "overlap_ends": entry.overlap_ends or None, "volumes": list(entry.volumes),
-        }
-        for entry in credentials
-    ]  # fmt: skip
-    rows = [
-        (
-            entry.name, entry.role, _format_state(entry), entry.fingerprint[:16],
-            "access key" if entry.is_access_key else "certificate",
-            ",".join(entry.volumes or format_scope(entry.buckets, entry.prefixes)) or "(all)",
-        )
-        for entry in credentials
-    ]  # fmt: skip
-    header: tuple[str, ...] = ("NAME", "ROLE", "STATE", "FINGERPRINT")
-    if any(entry.volumes for entry in credentials):
-        header += ("KIND", "VOLUMES")
-    elif any(entry.is_access_key for entry in credentials):
-        header += ("KIND", "BUCKETS")
-    print_result({"credentials": report}, format_table(header, [row[: len(header)] for row in rows]))
-
-
-def _format_state(view: blockstore.CredentialView) -> str:
-    """Format a credential's state, with its expiry time or the node that used it."""
-    if view.overlap_ends:
-        return f"valid, previous until {format_timestamp(view.overlap_ends)}"
-    if view.state == "used":
-        return f"used by node {view.node}"
-    return f"valid until {format_timestamp(view.ends)}" if view.state == "valid" and view.ends else view.state
 
 
 @credential.command("secret", epilog=example("blockstore credential secret photos-app"))
@@ -280,10 +293,7 @@ def revoke(name: str, yes: bool) -> None:
         store.revoke_credential(name)
         with suppress(blockstore.PermissionDenied):  # The command has revoked its own credential.
             keys = store.fetched_access_keys(name)
-    lines = [f"Revoked credential {name}."]
-    if keys:
-        lines.append("It has fetched the secrets of these access keys, which still work. Rotate them:")
-        lines += [f"  blockstore credential rotate {shlex.quote(key)} --overlap 0" for key in keys]
+    lines = [f"Revoked credential {name}.", *_advise_rotation(keys)]
     print_result({"revoked": name, "fetched_access_keys": keys}, "\n".join(lines))
 
 

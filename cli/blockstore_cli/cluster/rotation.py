@@ -15,7 +15,7 @@ from blockstore_cli.cluster.access_key import (
     secret_file_option,
 )
 from blockstore_cli.output import confirm, print_result
-from blockstore_cli.quantities import DURATION
+from blockstore_cli.quantities import DURATION, DURATION_OR_NEVER
 from blockstore_cli.settings import StoreCommand, example, settings
 from blockstore_cli.timestamps import format_timestamp
 
@@ -47,14 +47,25 @@ from blockstore_cli.timestamps import format_timestamp
     multiple=True,
     help="Host name or IP address to put in the certificate, for `nbd serve --tls`. Can be repeated.",
 )
+@click.option(
+    "--expires",
+    type=DURATION_OR_NEVER,
+    help="New lifetime, such as 30d, or `never`. By default, the previous lifetime starts again.",
+)
 @secret_file_option
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation if the overlap is 0.")
 def rotate(
-    name: str, overlap: float, out: Path | None, hosts: tuple[str, ...], secret_file: str | None, yes: bool
+    name: str,
+    overlap: float,
+    out: Path | None,
+    hosts: tuple[str, ...],
+    expires: float | None,
+    secret_file: str | None,
+    yes: bool,
 ) -> None:
     """Replace a credential's certificate or an access key's secret.
 
-    The name, role, buckets and prefixes stay the same. The old certificate or secret works until the overlap
+    The name, role and restrictions stay the same. The old certificate or secret works until the overlap
     ends, and then also stops working on open connections. `credential revoke` ends both the old and the new
     one.
     """
@@ -68,28 +79,35 @@ def rotate(
         if not overlap:
             confirm(f"Clients that use credential {name!r} will lose access immediately. Rotate it", yes)
         if is_key:
-            key = store.rotate_access_key(name, overlap=overlap, secret=secret)
+            key = store.rotate_access_key(name, overlap=overlap, secret=secret, expires_in=expires)
             ends = max((until for _, until in key.previous), default=0.0)
             report = report_key(key, is_supplied=secret is not None)
             text = (
-                f"Rotated access key {name}. The old secret {_describe_end(ends)}. Configure S3 clients "
-                f"with:\n{format_exports(key, is_supplied=secret is not None)}"
+                f"Rotated access key {name}.{describe_expiry(key.ends)} The old secret "
+                f"{_describe_end(ends)}. Configure S3 clients with:\n"
+                f"{format_exports(key, is_supplied=secret is not None)}"
             )
         else:
             path = out or Path(f"{name}-new.pem")
-            rotated = store.rotate_credential(name, path, overlap=overlap, hosts=hosts)
+            rotated = store.rotate_credential(name, path, overlap=overlap, hosts=hosts, expires_in=expires)
             ends = rotated.overlap_ends
             report = {
                 "name": name,
                 "role": rotated.role,
                 "fingerprint": rotated.fingerprint,
                 "file": str(path),
+                "ends": rotated.ends or None,
             }
             text = (
-                f"Rotated credential {name}. The new certificate is in {path}. Keep this file secret. The "
-                f"old certificate {_describe_end(ends)}."
+                f"Rotated credential {name}.{describe_expiry(rotated.ends)} The new certificate is in "
+                f"{path}. Keep this file secret. The old certificate {_describe_end(ends)}."
             )
     print_result({**report, "overlap_ends": ends or None}, text)
+
+
+def describe_expiry(ends: float) -> str:
+    """Return a sentence to append for a credential that expires, or ""."""
+    return f" It expires at {format_timestamp(ends)}." if ends else ""
 
 
 def _describe_end(ends: float) -> str:

@@ -10,6 +10,7 @@ import click
 
 import blockstore
 from blockstore.api.internal import run_on_store
+from blockstore.client.gateway_requests import check_may_fetch_secrets
 from blockstore.client.scopes import require_whole_store
 from blockstore.config import OPERATION_SECONDS
 from blockstore.gateway.certificate import CertificateFile
@@ -105,9 +106,9 @@ def serve(
 ) -> None:
     """Run an S3 gateway.
 
-    Clients authenticate with an access key from `blockstore credential create --s3`. The gateway is
-    stateless, so several gateways can serve one store. After Ctrl-C or SIGTERM, requests in progress have 30
-    seconds to finish.
+    Clients authenticate with an access key from `blockstore credential create --s3`. The gateway's own
+    certificate needs `--gateway` or the role admin. Several gateways can serve one store. After Ctrl-C or
+    SIGTERM, requests in progress have 30 seconds to finish.
     """
     if s3_url and not web:
         raise click.UsageError("--s3-url applies only to the web UI. Pass --web too.")
@@ -135,6 +136,12 @@ def serve(
             run_on_store(
                 store, lambda opened: require_whole_store(opened.cluster, "The S3 gateway", OPERATION_SECONDS)
             )
+            try:
+                run_on_store(store, lambda opened: check_may_fetch_secrets(opened.cluster))
+            except blockstore.PermissionDenied:
+                if not (public or allow_public_policies):
+                    raise
+                print_notice("This credential cannot read access keys, so only public reads will work.")
             for name in sorted(set(public) - {view.name for view in store.buckets()}):
                 print_notice(f"Bucket {name!r} does not exist yet. It will be public once it is created.")
         endpoint = f"{scheme}://{address_of(gateway.objects)}"

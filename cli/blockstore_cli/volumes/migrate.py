@@ -11,10 +11,10 @@ from dataclasses import asdict
 import click
 
 import blockstore
+from blockstore.client.access_keys import format_restrictions
 from blockstore.client.location import ClusterLocation, EmbeddedLocation, resolve
 from blockstore.errors import BlockStoreError, InvalidRequest, NotAStore
 from blockstore.formatting import format_count, format_size
-from blockstore_cli.cluster.access_key import format_scope
 from blockstore_cli.output import ProgressLine, confirm, format_table, print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
 
@@ -204,7 +204,7 @@ def _format_key_command(key: blockstore.CredentialView, target: ClusterLocation 
     """Return a pipeline that copies an access key without showing its secret."""
     show = [*_format_prefix(settings().location()), "secret", key.name]
     create = [*_format_prefix(target), "create", key.name, "--s3", "--role", key.role, "--secret-file", "-"]
-    create += (f"--bucket={scope}" for scope in format_scope(key.buckets, key.prefixes))
+    create += format_restrictions(key.buckets, key.prefixes, key.trees, key.lifetime)
     return f"{shlex.join(show)} | {shlex.join(create)}"
 
 

@@ -147,7 +147,12 @@ def test_rebuild_prints_commands_that_recreate_keys(cli, monkeypatch):
     with blockstore.open("old") as old:
         for name in ("it's $mine/a", "other"):
             old.create_bucket("photos", exist_ok=True).put(name, b"x")
-        scope = {"buckets": ["logs"], "prefixes": [("photos", "it's $mine/"), ("photos", "ü,;")]}
+        scope = {
+            "buckets": ["logs"],
+            "prefixes": [("photos", "it's $mine/"), ("photos", "ü,;*")],
+            "trees": ["home"],
+        }
+        scope["expires_in"] = 30 * 86_400
         keys = [old.create_access_key("A$K'1", "edit", secret=SECRET, **scope)]
         keys.append(old.create_access_key("generated", "read", buckets=["photos"]))
     cli("backup init repository")

@@ -28,6 +28,8 @@ def test_cli_creates_lists_and_revokes_keys(command, store) -> None:  # noqa: F8
         "role": "edit",
         "buckets": ["a", "b"],
         "prefixes": [],
+        "trees": [],
+        "ends": None,
         "secret": key.secret,
     }
     assert key.secret not in repr(key)
@@ -69,7 +71,7 @@ def test_an_embedded_store_keeps_its_keys(tmp_path: Path) -> None:
 def test_edit_role_is_enforced_for_certificates(command, tmp_path: Path) -> None:  # noqa: F811
     with LocalCluster.create(tmp_path / "lab", 1) as cluster:
         with blockstore.connect(cluster.location, credentials=cluster.credentials) as admin:
-            admin.create_credential("gateway", "edit", tmp_path / "gateway.pem")
+            admin.create_credential("gateway", "edit", tmp_path / "gateway.pem", gateway=True)
             key = admin.create_access_key("app", "edit", buckets=["photos"])
             admin.create_access_key("boss", "write")
         with blockstore.connect(cluster.location, credentials=tmp_path / "gateway.pem") as gateway:

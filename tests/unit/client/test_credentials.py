@@ -3,8 +3,8 @@
 import pytest
 import trio
 
-from blockstore.client import credentials
 from blockstore.codec.credential import create_authority, issue, read_bundle, write_bundle
+from blockstore.codec.server_certificate import check_server
 from blockstore.errors import AlreadyExists, InvalidRequest, PermissionDenied
 from blockstore.runtime.interfaces import Address
 from tests.unit.client.fake_store import opened_store
@@ -87,6 +87,6 @@ async def test_plain_store_cannot_create_credentials(tmp_path):
 
 async def test_client_certificate_is_rejected_as_server(authority):
     address = Address("node", 1)
-    credentials.check_server(address, issue(authority, "node", "1").der)
+    check_server(address, issue(authority, "node", "1").der)
     with pytest.raises(PermissionDenied, match="client alice"):
-        credentials.check_server(address, issue(authority, "client", "alice").der)
+        check_server(address, issue(authority, "client", "alice").der)

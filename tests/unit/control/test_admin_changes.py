@@ -227,11 +227,12 @@ async def test_credentials_and_volumes_are_listed_as_they_are(autojump_clock: Mo
         await cluster.ask(1, CreateCredential("loader", "write", MARK, cluster.request()))
         await cluster.ask(1, CreateCredential("gone", "read", "cd" * 32, cluster.request()))
         await cluster.ask(1, RevokeCredential("gone", cluster.request()))
+        now = pytest.approx(cluster.clock.wall(), abs=1)
         assert await cluster.ask(1, ListCredentials()) == Credentials(
             (
-                CredentialView("gone", "read", "cd" * 32, True),
-                CredentialView("loader", "write", MARK, False),
-                CredentialView("root", "admin", "f" * 64, False),
+                CredentialView("gone", "read", "cd" * 32, True, created=now),
+                CredentialView("loader", "write", MARK, False, created=now),
+                CredentialView("root", "admin", "f" * 64, False, secrets="admin"),
             )
         )
         await cluster.create_volume(1, "photos")

@@ -209,3 +209,37 @@ def test_a_node_has_both_keys_until_it_starts_with_the_next(cluster) -> None:
     cluster.apply(node_keys.with_next_key(views, start, ONE, NEW, 1.0))
     assert listed_fingerprints(views) & {old.fingerprint, NEW} == {NEW}
     assert views.next_key(ONE) is None
+
+
+def set_level(cluster: ControlStateHarness, level: int) -> None:
+    node = encode_record(replace(cluster.views.node(ONE), level=level))
+    cluster.apply(Transaction(cluster.requests.next(), (), ((node_key(ONE), node),)))
+
+
+@pytest.mark.parametrize("first_level", [8, 9])
+def test_deleted_snapshots_displace_no_security_event(cluster, first_level: int) -> None:
+    set_level(cluster, first_level)
+    append(cluster, "credential-created", "contractor")
+    append(cluster, "volume-deleted", "payroll")
+    set_level(cluster, 9)
+    for _ in range(51):
+        append(cluster, "snapshot-deleted", *["nightly"] * 100)
+    for code, subject in (("credential-created", "contractor"), ("volume-deleted", "payroll")):
+        trail = audit_trail.find_page(cluster.views, FetchAuditTrail(code=code))
+        assert ([event.subject for event in trail.events], trail.dropped_before) == ([subject], ())
+
+
+def test_deleted_volumes_displace_no_event_of_an_admin(cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(audit_trail, "EVENTS_MAX", dict.fromkeys(audit_trail.EVENTS_MAX, 3))
+    set_level(cluster, 9)
+    append(cluster, "credential-created", "contractor")
+    for _ in range(5):
+        append(cluster, "volume-deleted", "scratch")
+    trail = audit_trail.find_page(cluster.views, FetchAuditTrail())
+    assert [event.subject for event in trail.events] == ["contractor", *["scratch"] * 3]
+
+
+def test_older_nodes_see_the_events_of_an_upgrade(cluster) -> None:
+    set_level(cluster, 8)
+    append(cluster, "credential-created", "contractor")
+    assert cluster.state.count("audit-changes/") == 1

@@ -149,7 +149,7 @@ def test_ended_secrets_are_erased() -> None:
 
 def test_overlaps_of_the_largest_keys_end_in_one_command() -> None:
     cluster, buckets = ControlStateHarness(1), tuple(f"{n:063}" for n in range(99))
-    prefixes = tuple(("b", f"{n:039}") for n in range(100))
+    prefixes = tuple(("b", f"{n:038}/") for n in range(100))
     for name in (letter * 63 for letter in "abcdef"):
         register(cluster, name=name, buckets=buckets, prefixes=prefixes, secret="x" * 256)
         for number in range(credential_rotation.PREVIOUS_MAX):

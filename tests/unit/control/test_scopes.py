@@ -18,6 +18,7 @@ from blockstore.control.state.views import Views
 from blockstore.control.transactions import (
     commands,
     credential_rotation,
+    credential_terms,
     credentials,
     fetched_secrets,
 )
@@ -277,6 +278,7 @@ def test_audit_trail_names_every_kind_of_key_but_not_for_a_scope():
 def test_fetch_is_recorded_once_and_listed_while_its_secret_works():
     cluster = Cluster()
     views, peer = cluster.views, cluster.certify("gateway", 100)
+    cluster.apply(credential_terms.set_gateway(views, m.SetGateway("gateway", True, cluster.requests.next())))
     for name in ("kept", "rotated", "overlapping", "revoked", "unfetched"):
         cluster.create_key(name)
         if name != "unfetched":

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import runpy
 from pathlib import Path
 
 import pytest
 
 from blockstore.control.health.assessment import CODES
 from blockstore.daemon.metrics_access import authenticate_requests, hide_names, read_token
-from blockstore.errors import InvalidRequest
+from blockstore.errors import InvalidRequest, PermissionDenied
 from blockstore.metrics import Metric, gauge
 from blockstore.runtime.http.messages import HttpRequest, HttpResponse
+from tests.support.paths import ROOT
 from tests.unit.control.cluster_state import ControlStateHarness
 
 TOKEN = "0123456789abcdef"
@@ -64,3 +66,18 @@ def test_invalid_token_is_refused(tmp_path: Path, content: str) -> None:
     file.write_text(content)
     with pytest.raises(InvalidRequest):
         read_token(file)
+
+
+def test_readable_token_file_is_refused_but_a_container_copies_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    copy_token = runpy.run_path(str(ROOT / "packaging/container/entry.py"))["copy_token"]
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    monkeypatch.setenv("NODE_METRICS_TOKEN_FILE", str(file := tmp_path / "token"))
+    assert copy_token() == []  # The Kubernetes secret is optional.
+    file.write_text(f"{TOKEN}\n")
+    file.chmod(0o440)
+    with pytest.raises(PermissionDenied):
+        read_token(file)
+    option, copy = copy_token()
+    assert (option, read_token(Path(copy))) == ("--metrics-token-file", TOKEN.encode())

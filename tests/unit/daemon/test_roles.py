@@ -34,7 +34,7 @@ EVERYBODY = """
     FetchUsage CheckQuota FetchSetting FetchMarks FetchRetention
     Watch AwaitCaches FetchBucketSettings ListArchives ListVersions FindVersions
 """
-CLIENTS = "FetchAccessKey FetchAdmission FetchAuditTrail FetchDeleteLogging PreviewPolicy"
+CLIENTS = "FetchAccessKey FetchAdmission FetchAuditTrail FetchDeleteLogging PreviewPolicy ReportUse"
 EDITORS = "CreateVolume FlattenVolume SetBucketSetting"
 EDITORS_AND_NODES = """
     Put Delete WriteMany Restore Grant SnapshotCreate SnapshotClone AppendFragment HoldChanges ChangeKeys
@@ -50,7 +50,7 @@ ADMINS = """
     JoinNode ChangeMachine ChangeNode ChangeZone CreateCredential RevokeCredential ListCredentials
     MuteFact UnmuteFact AddDisk CheckDisk RemoveDisk SetBackupSchedule CreateAccessKey
     ReplaceNodes CreateExtendedKey RotateCredential RegisterNodeKey ConfirmNodeKey SetDeleteLogging
-    CreateScopedCredential SetScope ReviewScope ListFetchedKeys SetLimit
+    CreateScopedCredential SetScope ReviewScope ListFetchedKeys SetLimit CreateCredentialWithTerms SetGateway
 """
 ADMINS_AND_NODES = """
     ChangeSite ChangeMirrorSettings
@@ -150,13 +150,24 @@ def test_every_message_has_expected_roles() -> None:
 
 
 def test_every_control_request_has_a_row_with_exactly_its_roles() -> None:
-    topics = ("archive", "audit", "bucket_setting", "control", "expiry", "mirror", "site", "team")
+    topics = (
+        "archive",
+        "audit",
+        "bucket_setting",
+        "control",
+        "credential",
+        "expiry",
+        "mirror",
+        "site",
+        "team",
+    )
     modules = {f"blockstore.codec.wire.{topic}_messages" for topic in topics}
     expected: dict[str, set[str]] = {
         name: {*ALLOWED_ROLES[name]}
         for name, kind in RPC_MESSAGES.items()
         if kind.__module__ in modules and issubclass(kind, messages.Request)
     }
+    del expected["ReportUse"]  # The node itself serves it.
     for name in expected.keys() & {*EVERYBODY.split(), "ListKeyScopes"}:
         expected[name].add("mirror")
     for name in ("FetchView", "JoinNode", "ReplaceNodes"):

@@ -23,7 +23,7 @@ from tests.unit.daemon.test_roles import ALLOWED_ROLES, OPS, RPC_MESSAGES, Call,
 
 REFUSED = """
     FetchAccessKey FetchAdmission FetchEvents FetchDurability FetchSite FetchMirrorSettings ChangeArchive
-    RecordArchiveCheck NoteBackupLocks NoteBackupRun
+    RecordArchiveCheck NoteBackupLocks NoteBackupRun ReportUse
 """.split()  # noqa: SIM905
 """What the role `write` may send only without a scope."""
 SECRET = "speech-secret"

@@ -93,6 +93,7 @@ PURE_MODULES = {
     "control/relay": "*",
     "control/state": "*",
     "control/transactions": "*",
+    "daemon": "credential_use",
     "daemon/setup": "addresses",
     "expiry": "due forecast results rules undo_log versions",
     "gateway/csi": "exchange node",

@@ -12,6 +12,7 @@ from blockstore.control.health import class_space, data_ports, links
 from blockstore.control.health.checks import (
     archives,
     connections,
+    credentials,
     default_policies,
     disks,
     evicted_nodes,
@@ -42,9 +43,9 @@ from blockstore.control.state.limits import list_limits
 from blockstore.control.state.views import Views
 
 _MODULES = (
-    archives, class_space, connections, data_ports, default_policies, disks, evicted_nodes, expiry, journals,
-    links, machines, mirrors, nodes, quotas, redundancy, schedules, shared_machines, sites, space,
-    unreadable_files, volumes,
+    archives, class_space, connections, credentials, data_ports, default_policies, disks, evicted_nodes,
+    expiry, journals, links, machines, mirrors, nodes, quotas, redundancy, schedules, shared_machines,
+    sites, space, unreadable_files, volumes,
 )  # fmt: skip
 HEALTH_CODES: Mapping[str, HealthCode] = {
     code.name: code for module in _MODULES for code in vars(module).values() if isinstance(code, HealthCode)
@@ -121,7 +122,9 @@ def run_checks(
     yield from limit_findings(schedules.check_snapshot_schedules(views, missed))
     yield from schedules.check_backups(views, observed.wall)
     yield from schedules.check_backup_locks(views, observed.wall)
-    yield from expiry.check_expiry(views, observed.cluster_time(views))
+    cluster_time = observed.cluster_time(views)
+    yield from expiry.check_expiry(views, cluster_time)
+    yield from limit_findings(credentials.check_expiring_credentials(views, cluster_time))
     yield from archives.check_archive_health(views, observed.wall)
     yield from mirrors.check_mirrors(views, observed.wall)
     yield from sites.check_sites(views)
