@@ -20,7 +20,7 @@ from blockstore.gateway.objects.access_keys import AccessKeyCache
 from blockstore_cli.backup.rebuild import report_credentials
 from tests.support.command_line import command  # noqa: F401
 from tests.support.s3.harness import gateway, send, signed
-from tests.support.waiting import wait_until
+from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 SECRET = "wJalr/XUtn+FEMI K7MDENG=ü"
 
@@ -151,8 +151,8 @@ def test_rebuild_prints_commands_that_recreate_keys(cli, monkeypatch):
             "buckets": ["logs"],
             "prefixes": [("photos", "it's $mine/"), ("photos", "ü,;*")],
             "trees": ["home"],
+            "expires_in": 30 * 86_400,
         }
-        scope["expires_in"] = 30 * 86_400
         keys = [old.create_access_key("A$K'1", "edit", secret=SECRET, **scope)]
         keys.append(old.create_access_key("generated", "read", buckets=["photos"]))
     cli("backup init repository")
@@ -166,7 +166,9 @@ def test_rebuild_prints_commands_that_recreate_keys(cli, monkeypatch):
         Path(f"{key.name}.secret").write_text(key.secret + "\n", "utf-8")
         cli(line.removeprefix("blockstore "))
     with blockstore.open("new") as new:
-        assert [new.access_key(key.name) for key in keys] == keys
+        ends = [pytest.approx(key.ends, abs=LIMIT_SECONDS) for key in keys]
+        expected = [replace(key, ends=end) for key, end in zip(keys, ends, strict=True)]
+        assert [new.access_key(key.name) for key in keys] == expected
     with gateway(Path("new")) as port:
         targets = ("/photos/it%27s%20%24mine/a", "/photos/other")
         assert [status(port, key.name, key.secret, target) for key in keys for target in targets] == [

@@ -263,10 +263,8 @@ def _deletion_of(call: S3Request, fields: Mapping[str, str]) -> _ObjectDeletion:
 
 def _accessed_object(bucket: str, deletion: _ObjectDeletion, requested_version: str) -> AccessedObject:
     """Describe a deletion for the access log, with the deleted version or the new delete marker."""
-    if deletion.version_id is not None:
-        version = requested_version
-    else:
-        version = None if deletion.stamp is None else format_version_id(deletion.stamp)
+    marker = None if deletion.stamp is None else format_version_id(deletion.stamp)
+    version = marker if deletion.version_id is None else requested_version
     error = None if deletion.error is None else deletion.error.code
     return AccessedObject(bucket, deletion.name[:TEXT_CHARS_MAX], version, error=error)
 
