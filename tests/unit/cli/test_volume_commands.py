@@ -137,16 +137,16 @@ def test_explain_reports_fully_redundant_volume(say: ScriptedCommands) -> None:
 def test_credentials_are_listed_with_role_and_state(say: ScriptedCommands) -> None:
     result = [
         CredentialView("ann", "admin", "a1" * 32, False),
-        CredentialView("bob", "read", "b2" * 32, True),
+        CredentialView("bob", "read", "b2" * 32, True, created=5.0),
     ]
     say.to(ScriptedStore(credentials=ResultSequence(result)))
     assert [line.split() for line in say("credential list").splitlines()] == [
-        ["NAME", "ROLE", "STATE", "FINGERPRINT"],
-        ["ann", "admin", "valid", "a1" * 8],
-        ["bob", "read", "revoked", "b2" * 8],
+        ["NAME", "ROLE", "STATE", "LAST", "USED", "FINGERPRINT", "KIND", "VOLUMES"],
+        ["ann", "admin", "valid", "not", "recorded", "a1" * 8, "certificate", "(all)"],
+        ["bob", "read", "revoked", "never", "b2" * 8, "certificate", "(all)"],
     ]
     common = {"s3": False, "buckets": [], "prefixes": [], "ends": None, "node": None, "overlap_ends": None}
-    common["volumes"] = []
+    common |= {"volumes": [], "trees": [], "secrets": None, "last_used": None}
     assert say.json("credential list")["credentials"] == [
         {
             "name": "ann",
@@ -154,6 +154,7 @@ def test_credentials_are_listed_with_role_and_state(say: ScriptedCommands) -> No
             "fingerprint": "a1" * 32,
             "revoked": False,
             "state": "valid",
+            "created": None,
             **common,
         },
         {
@@ -162,6 +163,7 @@ def test_credentials_are_listed_with_role_and_state(say: ScriptedCommands) -> No
             "fingerprint": "b2" * 32,
             "revoked": True,
             "state": "revoked",
+            "created": 5.0,
             **common,
         },
     ]
@@ -174,7 +176,7 @@ def test_credential_create_reports_key_file(say: ScriptedCommands, options: str,
     printed = say(f"credential create trainer --role write {options}")
     assert re.search(f"trainer .*write.* {file}.* secret", printed)
     assert say.json(f"credential create trainer --role write {options}") == {
-        "name": "trainer", "role": "write", "fingerprint": "a1", "file": file, "volumes": [],
+        "name": "trainer", "role": "write", "fingerprint": "a1", "file": file, "volumes": [], "ends": None,
     }  # fmt: skip
     assert [(name, *map(str, rest)) for name, *rest in store.asked] == [
         (
