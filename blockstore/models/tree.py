@@ -6,6 +6,7 @@
     d DATA SPAN        a later MiB (span) of a file; missing bytes read as zeros
     d DATA SPAN BLOCK  a 4 KiB block that overrides part of the span (`tree_blocks.py`)
     g INO              an orphan: unlinked, but still open or awaiting deletion of its data
+    l INO+2^62 HOLDER  a client's hold on an orphan (`trees/orphans.py`)
     t                  the tree's format version and inode number watermark
 
 DIR, INO and DATA are 8 bytes, big endian; SPAN is 4 bytes and BLOCK is 1. An inode begins with twelve
@@ -202,6 +203,25 @@ def block_key(data: int, span: int, block: int) -> bytes:
 def orphan_key(ino: int) -> bytes:
     """Return the key that marks an inode as orphaned."""
     return b"g" + ino.to_bytes(8, "big")
+
+
+def hold_prefix(ino: int) -> bytes:
+    """Return the key prefix of the holds on an orphan."""
+    return b"l" + (_HOLD_BIT | ino).to_bytes(8, "big")
+
+
+def hold_key(ino: int, holder: int) -> bytes:
+    return hold_prefix(ino) + holder.to_bytes(8, "big")
+
+
+def held_inode_of(key: bytes) -> int:
+    """Return the inode number in a hold's key."""
+    return int.from_bytes(key[1:9], "big") - _HOLD_BIT
+
+
+_HOLD_BIT = 1 << 62
+HOLD_KEYS: Final = hold_prefix(0), b"l" + (2 * _HOLD_BIT).to_bytes(8, "big")
+"""The range of all holds, between the locks of `fcntl` and those of `flock`."""
 
 
 def span_of(key: bytes) -> int:

@@ -20,6 +20,7 @@ from typing import Final, NamedTuple, NoReturn
 import msgspec
 
 from blockstore.codec.messages import ABSENT, ADD, ANY, SET, KeyMutation
+from blockstore.config import INLINE_BYTES_MAX
 from blockstore.models.tree import (
     CTIME,
     LINKS,
@@ -290,14 +291,27 @@ def _drop_link(
         return
     if resolved.inode_key != resolved.key:
         change.bounds.append((resolved.inode_key, LINKS, 1, 1))
-    if is_open or inode.has_parts:
-        change.take(orphan_key(inode.ino), resolved.inode_key, ((LINKS, SET, 0), (CTIME, SET, now)))
+    keep_as_orphan(change, resolved.inode_key, inode, now, is_open=is_open)
+    if resolved.inode_key != resolved.key:
+        change.drop(resolved.inode_key)
+
+
+def is_read_in_parts(inode: Inode) -> bool:
+    """Return True unless the file is so small that a mount gets all of its data when it opens it."""
+    return inode.has_parts or inode.size > INLINE_BYTES_MAX
+
+
+def keep_as_orphan(
+    change: TreeTransaction, storage_key: bytes, inode: Inode, now: int, *, is_open: bool = False
+) -> None:
+    """Make a file that loses its last name an orphan, unless no client can need it any more."""
+    change.retires_names |= is_read_in_parts(inode)  # A mount takes its hold before it confirms the change.
+    if is_open or is_read_in_parts(inode):
+        change.take(orphan_key(inode.ino), storage_key, ((LINKS, SET, 0), (CTIME, SET, now)))
         if is_open:
             change.open_orphan = inode
         else:
             change.orphans.append(inode)
-    if resolved.inode_key != resolved.key:
-        change.drop(resolved.inode_key)
 
 
 def remove_directory(resolved: ResolvedPath, user: PosixUser, now: int) -> TreeTransaction:

@@ -41,6 +41,7 @@ from blockstore.trees.context import TreeContext, allocate_number, check_writabl
 from blockstore.trees.inode_numbers.allocation import UNTRACKED_RANGES, claim_range
 from blockstore.trees.inode_numbers.sharing import NumberUser, find_users, numbers_of, renumber
 from blockstore.trees.locks import UNDO_SECONDS
+from blockstore.trees.orphans import break_holds
 from blockstore.trees.removal import remove_path
 from blockstore.trees.storage import commit, drop_spans, run_unless_conflict, try_commit
 
@@ -334,7 +335,9 @@ async def repair_problems(
             change.take(item.key, item.key, item.numbers)
             n_repaired += await try_commit(session, change, timeout)  # Fails if the key was deleted.
     if nobody_writes:  # An orphan's key is deleted last, so that an interrupted repair leaks nothing.
-        await drop_spans(session, [item.orphan for item in problems if item.orphan is not None], timeout)
+        for orphan in (item.orphan for item in problems if item.orphan is not None):
+            await break_holds(session, orphan.ino, timeout)  # A read-only mount may still be running.
+            await drop_spans(session, [orphan], timeout)
     garbage = [item.key for item in problems if item.key and not item.numbers] if nobody_writes else []
     for first in range(0, len(garbage), BATCH_KEYS_MAX):
         batch = garbage[first : first + BATCH_KEYS_MAX]

@@ -45,7 +45,7 @@ class TreeClientState:
         self.moved: dict[int, bytes] = {}
         """The new keys of open files that this client has renamed."""
         self.orphans: dict[int, float] = {}
-        """The open files that this client has unlinked, with the Unix time at which each hold ends."""
+        """The open orphans that this client holds, with the Unix time at which each hold ends."""
         self.is_upgraded = False
         """Whether the tree is known to have the current format."""
         self.locks: dict[bytes, HeldLock] = {}
@@ -76,8 +76,8 @@ class TreeClientState:
     def close(self, ino: int) -> bool:
         """Record that a handle was closed.
 
-        Return True if it was the last handle of an unlinked file. The caller must then delete the file's
-        data.
+        Return True if it was the last handle of an unlinked file. The caller must then release its
+        hold.
         """
         with self._lock:
             self.open[ino] -= 1

@@ -23,7 +23,13 @@ from blockstore.trees.content.versions import upgrade
 from blockstore.trees.dir_leases import recall_leases
 from blockstore.trees.inode_numbers.allocation import claim_range
 from blockstore.trees.locks import check_locks
-from blockstore.trees.orphans import reclaim_expired_orphans, reclaim_removed_files
+from blockstore.trees.orphans import (
+    add_first_holds,
+    find_holder,
+    reclaim_expired_orphans,
+    reclaim_removed_files,
+    release_orphan,
+)
 from blockstore.trees.path_resolution import PathWalker, WalkResult
 from blockstore.trees.storage import commit, wait_for_mounts
 
@@ -105,6 +111,7 @@ async def apply_change(tree: TreeContext, judge: ChangeBuilder, timeout: TimeLim
         if change is None:
             return 0
         change.bounds += tree.names.guards()
+        add_first_holds(tree.session, tree.names, change)
         try:
             sequence = await commit(tree.session, change, timeout)
         except (PreconditionFailed, NotFound) as error:
@@ -114,17 +121,21 @@ async def apply_change(tree: TreeContext, judge: ChangeBuilder, timeout: TimeLim
             await recall_leases(tree.session, tree.view.volume, change, timeout)
             await retry.pause()
             continue
-        if change.open_orphan is not None and not tree.names.try_hold_orphan(change.open_orphan.ino):
-            change.orphans.append(change.open_orphan)
-        if change.is_unconfirmed and tree.waits_for_mounts:
-            await wait_for_mounts(tree.session, sequence)
-        await _delete_unlinked_data(tree, change, timeout)
+        await finish_change(tree, change, sequence, timeout)
         return sequence
 
 
-async def _delete_unlinked_data(tree: TreeContext, change: TreeTransaction, timeout: TimeLimit) -> None:
-    """Reclaim the data of removed files and, on the first removal, of expired orphans."""
-    await reclaim_removed_files(tree.session, change, timeout)
+async def finish_change(
+    tree: TreeContext, change: TreeTransaction, sequence: int, timeout: TimeLimit
+) -> None:
+    """Wait for the mounts, and reclaim the data of removed files and, at the first, of expired orphans."""
+    opened = change.open_orphan
+    was_closed = opened is not None and not tree.names.try_hold_orphan(opened.ino)
+    if change.is_unconfirmed and (tree.waits_for_mounts or change.orphans or opened is not None):
+        await wait_for_mounts(tree.session, sequence)
+    if opened is not None and was_closed:
+        await release_orphan(tree.session, opened.ino, find_holder(tree.session, tree.names), timeout)
+    await reclaim_removed_files(tree.session, change, sequence, timeout)
     if change.orphans and tree.names.is_first_removal():
         await reclaim_expired_orphans(tree.session, timeout)
 

@@ -32,7 +32,7 @@ from blockstore.trees.content.writing import (
     write_runs,
 )
 from blockstore.trees.context import TreeContext, check_held_locks, ensure_upgraded, walk_path
-from blockstore.trees.orphans import reclaim_orphan
+from blockstore.trees.orphans import fetch_keeps_spans, find_holder, release_orphan
 from blockstore.trees.storage import LOOKUP_ATTEMPTS_MAX, check_size, is_stored_at
 
 BYTES_PER_COMMIT = 8 * MiB
@@ -101,7 +101,7 @@ class TreeFile:
         for _ in range(LOOKUP_ATTEMPTS_MAX):
             with suppress(PreconditionFailed):  # The file changed during the read.
                 return await read_file(self._tree, self._home, start, end, timeout)
-        if not self._tree.names.keeps_spans(self._home, self._ino):
+        if not await fetch_keeps_spans(self._session, self._tree.names, self._home, self._ino, timeout):
             refuse(errno.ESTALE, self.path)
         raise in_use(f"Cannot read {self.path} because other clients keep modifying it.")
 
@@ -224,8 +224,8 @@ class TreeFile:
             await self._clear(timeout=timeout)
 
     async def _clear(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
-        """Delete the data of the file, which is unlinked and no longer open."""
-        await reclaim_orphan(self._session, self._ino, timeout)
+        """Release the file, which is unlinked and closed. Its data is deleted unless a mount holds it."""
+        await release_orphan(self._session, self._ino, find_holder(self._session, self._tree.names), timeout)
 
 
 def byte_view(data: bytes | bytearray | memoryview) -> memoryview:

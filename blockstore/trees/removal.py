@@ -14,6 +14,7 @@ import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from itertools import batched
 
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import Entry, ListKeys
@@ -25,15 +26,20 @@ from blockstore.models.tree_rules import (
     ResolvedPath,
     TreeTransaction,
     check_access,
+    is_read_in_parts,
+    keep_as_orphan,
     may_remove,
     refuse,
 )
-from blockstore.trees.context import TreeContext, resolve_existing, walk_path
+from blockstore.trees.context import TreeContext, finish_change, resolve_existing, walk_path
 from blockstore.trees.metadata import path_exists
 from blockstore.trees.namespace import remove_directory, unlink
-from blockstore.trees.storage import try_commit, wait_for_mounts
+from blockstore.trees.orphans import add_first_holds
+from blockstore.trees.storage import commit, run_unless_conflict, wait_for_mounts
 
 ENTRIES_PER_REQUEST = 500
+ORPHANS_PER_REQUEST = 240
+"""Each needs two more keys in the commit."""
 PASSES_MAX = 10
 
 OnRemoved = Callable[[int], None]
@@ -121,12 +127,14 @@ async def _empty(
                 await _remove_entry(tree, folder, child_path, on_removed, timeout)
             else:
                 plain.append((entry, inode))
-        if plain and not await _remove_plain(tree, folder, plain, timeout):
-            for entry, _ in plain:  # Another client changed one of the entries.
+        is_light = sum(is_read_in_parts(inode) for _, inode in plain) <= ORPHANS_PER_REQUEST
+        for files in batched(plain, ENTRIES_PER_REQUEST if is_light else ORPHANS_PER_REQUEST, strict=False):
+            if await run_unless_conflict(_remove_plain(tree, folder, files, timeout)):
+                on_removed(len(files))
+                continue
+            for entry, _ in files:  # Another client changed one of the entries.
                 child_path = f"{path.rstrip('/')}/{os.fsdecode(entry.key[len(prefix) :])}"
                 await _remove_entry(tree, folder, child_path, on_removed, timeout)
-        elif plain:
-            on_removed(len(plain))
         if not page.more:
             return
         start = page.next
@@ -157,15 +165,18 @@ async def _remove_entry(
 
 async def _remove_plain(
     tree: TreeContext, folder: ResolvedPath, files: Sequence[tuple[Entry, Inode]], timeout: TimeLimit
-) -> bool:
-    """Remove small files with a single link in one commit. Return False after a conflict."""
+) -> None:
+    """Remove small files with a single link in one commit. Raise the errors of `commit` after a conflict."""
     assert folder.inode is not None
     check_access(folder.inode, tree.who, WRITE | SEARCH, folder.path)
     change = TreeTransaction(bounds=tree.names.guards())
     change.rely_on(folder)  # A directory that has been renamed keeps its remaining files.
     if folder.name:
         change.conditions[folder.key] = folder.entry
-    for entry, _ in files:
+    now = time.time_ns()
+    for entry, inode in files:
         change.drop(entry.key, entry.sequence)
-    change.touch(folder.inode.ino, time.time_ns(), -len(files))
-    return await try_commit(tree.session, change, timeout)
+        keep_as_orphan(change, entry.key, inode, now)
+    change.touch(folder.inode.ino, now, -len(files))
+    add_first_holds(tree.session, tree.names, change)
+    await finish_change(tree, change, await commit(tree.session, change, timeout), timeout)

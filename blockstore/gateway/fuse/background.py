@@ -2,38 +2,33 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Container, Iterable, Mapping
 from contextlib import suppress
 
 import trio
 
 from blockstore.codec.messages import SUBJECT_BYTES, Watch, WatchResponse
+from blockstore.config import CACHE_LEASE_SECONDS
 from blockstore.errors import BlockStoreError, NoSpace, ReadOnlyVolume
 from blockstore.gateway.fuse.cache.nodes import FuseNode
 from blockstore.gateway.fuse.cache.tree_access import (
     TIMEOUT_SECONDS,
     UNREACHABLE_ERRORS,
-    InodeHandle,
 )
 from blockstore.gateway.fuse.interest import MountInterest
 from blockstore.gateway.fuse.lost_writes import STORING_SECONDS
 from blockstore.gateway.fuse.name_expiry import NameExpiry, NotifyEntries
+from blockstore.gateway.fuse.renamed_files import RenamedFiles
 from blockstore.gateway.fuse.state import MountState
-from blockstore.models.tree import inode_key
+from blockstore.models.tree import orphan_key
 from blockstore.trees.dir_leases import delete_recall, recall_prefix, recalled_directory, release_leases
 from blockstore.trees.locks import fetch_lock_entries
-from blockstore.trees.orphans import reclaim_expired_orphans, reclaim_orphan, renew_orphan
-from blockstore.trees.storage import is_stored_at
+from blockstore.trees.orphans import reclaim_expired_orphans
 
 WRITE_BACK_SECONDS = 5.0
 WATCH_SECONDS = 0.4
 ORPHAN_RENEWAL_SECONDS = 86_400.0
 ANY_SEQUENCE = 1 << 63
-
-
-SEARCHES_MAX = 5
-"""How often a search continues with later changes, in case the file was renamed again."""
 
 
 CHECK_SECONDS = 5.0
@@ -119,79 +114,13 @@ class DirectoryLeaseDriver:
             await release_leases(self._state.tree.session, leases.mount, leases.all(), TIMEOUT_SECONDS)
 
 
-class RenamedFiles:
-    """Following open files that other clients rename.
-
-    A file with one link is stored in its directory entry, so a rename changes its key. The new key is among
-    those that the owner reports as changed.
-    """
-
-    def __init__(self, mounted: MountState, interest: MountInterest) -> None:
-        self._state, self._interest = mounted, interest
-        self._sequence = 0  # the renames up to this sequence have been followed
-
-    async def follow(self, changes: WatchResponse, *, has_remote_changes: bool) -> None:
-        """Update the keys of the open files that a report of the owner concerns."""
-        is_in_doubt, nodes = self._interest.is_in_doubt, [file.node for file in self._state.files]
-        if is_in_doubt:  # Reading the files' keys also makes the owner report their changes.
-            deferred = {file.node for file in self._state.deferred.values()}
-            nodes = [node for node in nodes if node not in deferred and not node.storage_key.startswith(b"g")]
-        else:
-            keys = {key for key, _ in changes.keys if key.startswith(b"e")} if has_remote_changes else set()
-            nodes = [node for node in nodes if node.storage_key in keys]
-        try:
-            if nodes:
-                # A filtered report lacks the further renames in directories that the mount has not read.
-                since = max(self._sequence, changes.oldest) if changes.latest else changes.sequence
-                await self._search(nodes, changes, since)
-        except BlockStoreError:
-            if changes.latest:
-                self._interest.prolong_doubt()
-                return
-        if not (is_in_doubt and changes.is_all and self._interest.is_doubt_lasting):
-            self._sequence = changes.latest or changes.sequence
-
-    async def locate(self, node: InodeHandle) -> bytes | None:
-        """Return the key of an open file whose rename may not have been reported yet, or None."""
-        if node.file is None or not node.storage_key.startswith(b"e"):
-            return None
-        changes = await self._fetch_changes(self._sequence)
-        return node.storage_key if await self._search([node], changes, changes.sequence) else None
-
-    async def _search(self, nodes: Iterable[InodeHandle], changes: WatchResponse, since: int) -> bool:
-        """Look for the files at their keys, in the changed entries, and in all changes after `since`.
-
-        Returns:
-            True if all were found.
-        """
-        missing = {node.ino: node for node in nodes}
-        for _ in range(SEARCHES_MAX):
-            storage_keys = {ino: node.storage_key for ino, node in missing.items()}
-            keys = sorted({*storage_keys.values(), *(key for key, _ in changes.keys if key.startswith(b"e"))})
-            for key, seen in zip(keys, await self._state.access.fetch(keys), strict=True):
-                if seen is not None and (node := missing.pop(seen.inode.ino, None)) is not None:
-                    # This mount may have renamed it since.
-                    is_untouched = node.storage_key == storage_keys[node.ino]
-                    if is_untouched:
-                        node.storage_key = (
-                            key if is_stored_at(seen.inode, node.ino, key) else inode_key(node.ino)
-                        )
-            if not missing or not (changes := await self._fetch_changes(since)).keys:
-                break
-            since = changes.sequence
-        return not missing
-
-    async def _fetch_changes(self, since: int) -> WatchResponse:
-        return await self._state.access.session.request(Watch(since), TIMEOUT_SECONDS)
-
-
 class MountBackgroundTasks:
     def __init__(self, mounted: MountState) -> None:
         self._state = mounted
         self.lease_driver = DirectoryLeaseDriver(mounted)
         self._interest = interest = MountInterest(mounted)
         self._name_expiry = NameExpiry(mounted.access, mounted.kernel_names, lambda: interest.token)
-        self._renamed_files = RenamedFiles(mounted, interest)
+        self._renamed_files = RenamedFiles(mounted, interest, self._refresh_soon)
         mounted.access.locate = mounted.access.locate or self._renamed_files.locate
         self._changed: dict[FuseNode, int] = {}  # files that other clients modified, with the last sequence
         self._has_changed = trio.Event()
@@ -252,26 +181,25 @@ class MountBackgroundTasks:
             raise failed
 
     async def maintain_orphans(self) -> None:
-        """Periodically renew this mount's open unlinked files, and delete those of dead mounts."""
+        """Periodically renew this mount's holds. A writable mount also deletes dead clients' orphans."""
         while True:
             with suppress(OSError, BlockStoreError):
                 for file in list(self._state.files):
                     if file.node.storage_key.startswith(b"g"):
-                        renewed_at = time.time()
-                        await renew_orphan(self._state.tree.session, file.node.ino, TIMEOUT_SECONDS)
-                        self._state.tree.names.renew_hold(file.node.ino, renewed_at)
-                await reclaim_expired_orphans(self._state.tree.session, TIMEOUT_SECONDS)
+                        await self._state.access.holds.take(file.node, renews=True)
+                if not self._state.is_fixed:
+                    await reclaim_expired_orphans(self._state.tree.session, TIMEOUT_SECONDS)
             await trio.sleep(ORPHAN_RENEWAL_SECONDS)
 
     async def end(self) -> None:
-        """Release directory leases and delete unlinked files. All files must be closed and flushed."""
+        """Release directory leases and holds. All files must be closed and flushed."""
         if not (self._state.is_alone or self._state.access.at):
             await self._name_expiry.close()
         await self.lease_driver.end()
-        for file in self._state.files:
-            if file.node.storage_key.startswith(b"g") and not file.node.is_unlinked_elsewhere:
+        for file in list(self._state.files):
+            if file.node.storage_key.startswith(b"g"):
                 with suppress(BlockStoreError):  # otherwise another mount deletes it after a week
-                    await reclaim_orphan(self._state.tree.session, file.node.ino, TIMEOUT_SECONDS)
+                    await self._state.access.holds.release(file.node.ino)
 
     async def follow(self, forget_names: NotifyEntries) -> None:
         """Watch the owner for changed keys and invalidate the caches accordingly.
@@ -295,6 +223,7 @@ class MountBackgroundTasks:
             except BlockStoreError:
                 await trio.sleep(WATCH_SECONDS)
                 continue
+            await self._hold_removed_files(changed)
             now, keys = self._state.access.now(), changed.keys if changed.is_all else None
             if changed.sequence == since and keys == ():  # the owner has held the request for its whole time
                 current_at = min(now, current_at + WATCH_SECONDS)
@@ -318,6 +247,33 @@ class MountBackgroundTasks:
             self._state.kernel_names.on_report(keys, since, now)
             self._interest.on_response(changed)
             await self._renamed_files.follow(changed, has_remote_changes=bool(remote_changes))
+
+    async def _hold_removed_files(self, changed: WatchResponse) -> None:
+        """Hold the open files that other clients have removed. They wait until this report is confirmed."""
+        access = self._state.access
+        keys = {
+            key for key, last in changed.keys if key.startswith(b"g") and not access.inode_cache.is_own(last)
+        }
+        if changed.is_all and not keys:
+            return
+        access.holds.n_removal_reports += 1
+        nodes = {
+            orphan_key(file.node.ino): file.node
+            for file in self._state.files
+            if file.node.access is access and not access.holds.is_held(file.node.ino)
+        }
+        candidates = [key for key in nodes if key in keys or not changed.is_all]
+        # After that time, the remover continues without a confirmation.
+        with trio.move_on_after(CACHE_LEASE_SECONDS), suppress(BlockStoreError):
+            results = await access.fetch(candidates)
+            async with trio.open_nursery() as nursery:
+                for key, seen in zip(candidates, results, strict=True):
+                    if seen is not None and nodes[key].file is not None:
+                        nursery.start_soon(access.note_storage_key, nodes[key], key)
+
+    def _refresh_soon(self, node: FuseNode) -> None:
+        self._changed[node] = ANY_SEQUENCE
+        self._has_changed.set()
 
     def _note_changed(self, changed: Mapping[bytes, int], names: Container[bytes], *, is_all: bool) -> None:
         """Queue for refresh the modified files that are open here or that the kernel has cached."""

@@ -90,8 +90,9 @@ def start_background_tasks(
     if snapshot is not None:
         mounted.deletion_check = snapshot.check
         nursery.start_soon(snapshot.run, mounted)
-    if not mounted.is_fixed:
+    else:
         nursery.start_soon(background.maintain_orphans)
+    if not mounted.is_fixed:
         nursery.start_soon(background.lease_driver.run)
         nursery.start_soon(mounted.access.batches.run)
 

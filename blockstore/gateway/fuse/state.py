@@ -13,12 +13,13 @@ from pathlib import Path
 
 import trio
 
+from blockstore.bounded_cache import BoundedDict
 from blockstore.errors import BlockStoreError
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.cached_lookups import CachedLookups
 from blockstore.gateway.fuse.cache.kernel_names import KernelNames
 from blockstore.gateway.fuse.cache.nodes import FuseNode, FuseNodeTable, SnapshotRoot, content_stamp
-from blockstore.gateway.fuse.cache.open_file import OpenFile
+from blockstore.gateway.fuse.cache.open_file import ContentCache, OpenFile
 from blockstore.gateway.fuse.cache.pending_changes import FIRST_PROVISIONAL
 from blockstore.gateway.fuse.cache.read_ahead import FileReadAhead, SequentialReadDetector
 from blockstore.gateway.fuse.cache.small_files import SmallFileReadAhead
@@ -46,10 +47,12 @@ HandlerTable = dict[int, Callable[[FuseRequest], Awaitable[Reply]]]
 log = logging.getLogger("blockstore.fuse")
 
 EXPORTED_ALONE_SECONDS = 10
+CLOSED_FILES_MAX = 8
 ATTRIBUTE_CACHE_NANOSECONDS = 1_000_000
 """How long the kernel may cache attributes; it rounds this up to a tick of a few milliseconds.
 
-This saves a GETATTR right after each LOOKUP. It does not apply to files that are open here.
+This saves a GETATTR right after each LOOKUP. It does not apply to files with buffered changes, nor to
+the open files of an exported mount.
 """
 FOREVER_SECONDS = 86_400
 """How long the kernel may cache the contents of a snapshot."""
@@ -163,6 +166,8 @@ class MountState:
         self.stale_entries = StaleEntries(self.access)
         self.page_drops = PageDrops()
         self.files: set[OpenFile[FuseNode]] = set()  # open or not yet flushed
+        self.closed_files = BoundedDict[int, ContentCache](CLOSED_FILES_MAX)
+        """The caches of recently closed files by node ID, because programs reopen a log for each record."""
         self.lost_writes = LostWrites()
         self.incomplete = IncompleteFiles()
         self.wal_indexes = WalIndexes()
@@ -231,7 +236,7 @@ class MountState:
         if node.removed_inode is not None:
             return node.removed_inode
         if node.file is not None:
-            return node.file.inode
+            return None if node.file.is_lost else node.file.inode
         seen = node.access.find_cached_inode(node.storage_key)
         return (
             seen.inode if seen is not None and is_stored_at(seen.inode, node.ino, node.storage_key) else None
@@ -239,7 +244,8 @@ class MountState:
 
     def attributes(self, node: FuseNode, inode: Inode) -> bytes:
         """Encode an attribute reply with the time for which the kernel may cache it."""
-        seconds, nanoseconds = self.seconds(node.access), 0 if node.file else ATTRIBUTE_CACHE_NANOSECONDS
+        is_changing = node.file is not None and (self.export is not None or not node.file.is_clean)
+        seconds, nanoseconds = self.seconds(node.access), 0 if is_changing else ATTRIBUTE_CACHE_NANOSECONDS
         return p.ATTRIBUTES_OUT.pack(seconds, nanoseconds, 0) + p.encode_attributes(inode, node.id)
 
     def entry(
@@ -253,7 +259,7 @@ class MountState:
         node = self.nodes.note(access, resolved.inode, resolved.storage_key, via)
         inode, nanoseconds = resolved.inode, ATTRIBUTE_CACHE_NANOSECONDS
         if node.file is not None:
-            inode, nanoseconds = node.file.inode, 0
+            inode, nanoseconds = inode if node.file.is_lost else node.file.inode, 0
         return p.encode_entry(inode, node.id, self.seconds(access), name_seconds, nanoseconds)
 
     async def resolve(self, number: int) -> FuseNode:
@@ -310,7 +316,10 @@ class MountState:
         """Drop the state of a file that is closed and has nothing left to flush."""
         if file.node.file is file:
             file.node.file = None
-            self.tree.names.orphans.pop(file.node.ino, None)
+            if not file.node.access.at:  # a snapshot can have a file with the same number
+                self.tree.names.orphans.pop(file.node.ino, None)
+                if (cache := file.save_cache()) is not None:
+                    self.closed_files.keep(file.node.id, cache)
         if file.deferred_create is not None:  # the file will never be created
             self.deferred = {key: deferred for key, deferred in self.deferred.items() if deferred is not file}
         self.files.discard(file)
@@ -397,7 +406,7 @@ class MountState:
 
         async def be_born(inode: Inode, content: bytes, *, is_refused: bool = False) -> tuple[Inode, int]:
             async def judge(refresh: bool) -> TreeTransaction:
-                change = TreeTransaction()
+                change = TreeTransaction(open_orphan=inode)
                 change.put(node.storage_key, inode, content)
                 return change
 

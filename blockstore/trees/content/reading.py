@@ -5,7 +5,7 @@ again. If the head has changed in between, the read raises `PreconditionFailed` 
 
 A missing span is a hole only while its file exists (invariant 26). Every lookup of spans therefore includes
 the storage key, which must still have the same data number and a size that covers the range. An orphan's key
-outlasts its spans, so only the client that holds the orphan may take a missing span for a hole.
+outlasts its spans, so only a client that holds the orphan may take a missing span for a hole.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from blockstore.models.tree_blocks import (
     overlay_blocks,
 )
 from blockstore.trees.context import TreeContext
+from blockstore.trees.orphans import fetch_keeps_spans
 from blockstore.trees.storage import SPANS_PER_REQUEST, fetch_value, fetch_values
 
 KEYS_PER_REQUEST = 250
@@ -116,7 +117,9 @@ async def read_spans(
         or current.size < end
     ):
         raise PreconditionFailed("The file was replaced or truncated during the read.")
-    if None in span_results and not tree.names.keeps_spans(storage_key, current.ino):
+    if None in span_results and not await fetch_keeps_spans(
+        session, tree.names, storage_key, current.ino, timeout
+    ):
         raise PreconditionFailed("The file was deleted during the read.")
     bases = span_results if pieces[0].span else [looked, *span_results[inode.has_blocks :]]
     values = await fetch_values(session, bases, at, timeout)

@@ -31,7 +31,7 @@ SILENT_SECONDS = 60.0
 """An interest is dropped after this long without a watch, and replaced this long after an overflow."""
 
 _SUBJECT_KINDS = b"eig"
-_ENTRIES, _INODE, _LOCK = b"eil"
+_ENTRIES, _INODE, _LOCK, _ORPHAN = b"eilg"
 
 
 class Interest:
@@ -129,11 +129,12 @@ class Interests:
             created = [b"e" + key[1:] for key in keys if key[0] == _INODE]
             self.note_read(author, (*keys, *created), now)
         has_names: dict[SessionId, bool] = {}
+        has_orphan = any(key[0] == _ORPHAN for key in keys)  # A mount may hold it before it confirms.
         for key in keys:
             if key[0] == _LOCK and not is_renewal:  # It may recall a directory lease.
                 has_names = dict.fromkeys(self.by_session, False) | has_names
             for session in self._readers.get(key[:SUBJECT_BYTES], ()):
-                has_names[session] = key[0] == _ENTRIES or has_names.get(session, False)
+                has_names[session] = key[0] == _ENTRIES or has_orphan or has_names.get(session, False)
         for session, interest in list(self._unfiltered.items()):
             if now < interest.unfiltered_until:
                 has_names[session] = True

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from blockstore.gateway.fuse.background import RenamedFiles
+from blockstore.gateway.fuse.renamed_files import RenamedFiles
 from blockstore_cli import main
 
 
-async def find_nothing(renamed: RenamedFiles, nodes, changes, since) -> bool:
-    return False
+async def find_nothing(renamed: RenamedFiles, nodes, changes, since):
+    return list(nodes), True
 
 
 if __name__ == "__main__":

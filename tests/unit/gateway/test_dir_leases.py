@@ -28,12 +28,12 @@ def keeping(*, is_new: bool = True) -> DirectoryLeases:
 def test_unseen_names_in_new_leased_directory_are_absent() -> None:
     leases = keeping()
     assert leases.is_absent(50, b"x")
-    leases.note_change({entry_key(50, b"x"): KeyMutation(entry_key(50, b"x"), b"")})
+    leases.note_change({entry_key(50, b"x"): KeyMutation(entry_key(50, b"x"), b"")}, 0.0)
     assert not leases.is_absent(50, b"x")
     assert not leases.is_absent(51, b"x"), "of others nothing is known"
     assert not keeping(is_new=False).is_absent(50, b"x")
     for number in range(NAMES_MAX):
-        leases.note_change({(key := entry_key(50, b"%d" % number)): KeyMutation(key, b"")})
+        leases.note_change({(key := entry_key(50, b"%d" % number)): KeyMutation(key, b"")}, 0.0)
     assert not leases.is_absent(50, b"y"), "too many to remember"
 
 
@@ -79,7 +79,7 @@ def test_cached_directory_inode_tracks_changes() -> None:
     storage_key = inode_key(50)
     for numbers, is_known in (((SIZE, 0, 1),), True), (((PARENT, 0, 9),), False):
         leases = keeping()
-        leases.note_change({storage_key: KeyMutation(storage_key, source=storage_key, numbers=numbers)})
+        leases.note_change({storage_key: KeyMutation(storage_key, source=storage_key, numbers=numbers)}, 0.0)
         assert (leases.folder(50) is not None) == is_known
     leases.note_folder(FOLDER)
     assert leases.folder(50) == FOLDER
@@ -88,7 +88,7 @@ def test_cached_directory_inode_tracks_changes() -> None:
     leases.note_folder(FOLDER._replace(writes=0))  # a tree that was rolled back
     assert not leases.is_leased(50)
     leases = keeping()
-    leases.note_change({storage_key: KeyMutation(storage_key, expected=ANY)})
+    leases.note_change({storage_key: KeyMutation(storage_key, expected=ANY)}, 0.0)
     assert not leases.is_leased(50), "it is removed"
 
 

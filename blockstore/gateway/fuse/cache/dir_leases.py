@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from blockstore.bounded_cache import BoundedDict
-from blockstore.codec.messages import KeyMutation
-from blockstore.models.tree import CTIME, LINKS, MTIME, SIZE, WRITES, Inode, entry_key, inode_key
+from blockstore.codec.messages import ABSENT, KeyMutation
+from blockstore.models.tree import CTIME, LINKS, MTIME, SIZE, WRITES, Inode, inode_key
 
 Bound = tuple[bytes, int, int, int]
 
@@ -99,7 +99,7 @@ class DirectoryLeases:
 
     def is_due(self, directory: int, now: float) -> bool:
         """Count a file creation, and return True if the directory should now be leased."""
-        if not self.mount or directory in self._releasing or now < self._cooldown_until.get(directory, now):
+        if not self.mount or self.holder(directory) or now < self._cooldown_until.get(directory, now):
             return False
         count, since = self._created.get(directory, (0, now))
         if now - since > IDLE_SECONDS:
@@ -126,8 +126,8 @@ class DirectoryLeases:
         if (lease := self._held.get(directory)) is not None:
             lease.used = now
 
-    def note_change(self, mutations: Mapping[bytes, KeyMutation]) -> None:
-        """Update the cached state for a change that is about to be sent."""
+    def note_change(self, mutations: Mapping[bytes, KeyMutation], now: float) -> None:
+        """Update the cached state for a change that is about to be sent. An added entry uses the lease."""
         for key, mutation in mutations.items():
             directory = int.from_bytes(key[1:9], "big")
             lease = self._held.get(directory)
@@ -140,10 +140,17 @@ class DirectoryLeases:
                     field not in ENTRY_DEPENDENT_FIELDS for field, _, _ in mutation.numbers
                 ):
                     lease.folder = None
-            elif lease.names is not None and key.startswith(entry_key(directory, b"")):
-                lease.names.add(key[9:])
-                if len(lease.names) > NAMES_MAX:
-                    lease.names = None
+            elif key.startswith(b"e") and (mutation.meta is not None or mutation.source):
+                lease.used = now if mutation.expected == ABSENT else lease.used
+                self.note_entry(key, may_exist=True)
+
+    def note_entry(self, key: bytes, *, may_exist: bool) -> None:
+        """Record whether a name may exist, if the key is an entry of a leased directory."""
+        lease = self._held.get(int.from_bytes(key[1:9], "big"))
+        if lease is not None and lease.names is not None and key.startswith(b"e"):
+            (lease.names.add if may_exist else lease.names.discard)(key[9:])
+            if len(lease.names) > NAMES_MAX:
+                lease.names = None
 
     def note_folder(self, folder: Inode) -> None:
         """Cache a directory inode from the owner, or drop the lease if the inode names another holder."""

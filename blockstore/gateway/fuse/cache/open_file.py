@@ -25,6 +25,7 @@ from blockstore.client.retry import ConflictRetry
 from blockstore.errors import NoSpace, PermissionDenied, PreconditionFailed, QuotaExceeded, Unavailable
 from blockstore.gateway.fuse.cache.dirty_ranges import DirtyRanges
 from blockstore.gateway.fuse.cache.inodes import VersionedInode
+from blockstore.gateway.fuse.cache.pending_changes import FIRST_PROVISIONAL
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS, Guard, InodeHandle, TreeAccess
 from blockstore.ids import MiB
 from blockstore.models.tree import BLOCK_BYTES, SPAN_BYTES, Inode, decode_inode, span_key
@@ -41,6 +42,7 @@ from blockstore.trees.content.writing import (
     write_runs,
 )
 from blockstore.trees.context import ensure_upgraded
+from blockstore.trees.orphans import fetch_keeps_spans
 from blockstore.trees.storage import LOOKUP_ATTEMPTS_MAX, check_size, fetch_values, is_stored_at
 
 APPENDED_BYTES_MAX = 4 * MiB
@@ -54,6 +56,14 @@ class BufferedAppend(NamedTuple):
 
     After an interrupted attempt, this shows whether the data was stored.
     """
+
+
+class ContentCache(NamedTuple):
+    """What a closed file has cached about one stored version."""
+
+    version: int
+    first_span: bytes | None
+    writer: FileWriteCache
 
 
 class DeferredCreate(Protocol):
@@ -97,6 +107,32 @@ class OpenFile[NodeT: InodeHandle]:
         self.guards: list[Guard] = []
         """Conditions that make every flush depend on the locks that local processes hold on the file."""
         self._may_lack_locks = False
+        self.is_lost = False
+        """Whether another client may have renamed the file to an unknown name. Nothing cached is valid."""
+
+    def save_cache(self) -> ContentCache | None:
+        """Return what a later open can use of a file with blocks, which are expensive to fetch again."""
+        is_stored = self.is_clean and not self.busy.locked() and 0 < self._version < FIRST_PROVISIONAL
+        if not is_stored or not self._stored.has_blocks:
+            return None
+        return ContentCache(self._version, self._first_span, self._writer)
+
+    def restore_cache(self, cache: ContentCache) -> None:
+        """Use what an earlier open of the file has cached, if the file is unchanged."""
+        if cache.version == self._version:
+            self._first_span, self._writer = cache.first_span, cache.writer
+
+    def mark_lost(self) -> None:
+        """Stop serving the file from memory and from the kernel's pages, until it is found again."""
+        self.is_lost, self._first_span, self._unfetched_version = True, None, None
+        self.generation += 1
+
+    async def recover(self) -> None:
+        """Find a lost file, which a lookup of its new name makes possible, or raise ESTALE."""
+        if self.is_lost:
+            async with self.busy:
+                await self.reload()
+            self.is_lost = False
 
     # --- file operations
 
@@ -123,10 +159,10 @@ class OpenFile[NodeT: InodeHandle]:
         """The data number of the stored content, which changes when that is replaced atomically."""
         return self._stored.data
 
-    @property
-    def keeps_spans(self) -> bool:
-        """False if another client may be deleting the file's data, so that missing spans are not holes."""
-        return self._access.tree.names.keeps_spans(self.node.storage_key, self.node.ino)
+    async def fetch_keeps_spans(self) -> bool:
+        """Return False if another client may be deleting the file, so that missing spans are no holes."""
+        names, node = self._access.tree.names, self.node
+        return await fetch_keeps_spans(self._session, names, node.storage_key, node.ino, TIMEOUT_SECONDS)
 
     @property
     def version(self) -> int:
@@ -744,6 +780,6 @@ class OpenFile[NodeT: InodeHandle]:
                 return looked.sequence, data
             await self.reload()
             storage_key = self.node.storage_key
-        if not self.keeps_spans:
+        if not await self.fetch_keeps_spans():
             refuse(errno.ESTALE)
         raise Unavailable("Could not read the file because other clients kept modifying it.")

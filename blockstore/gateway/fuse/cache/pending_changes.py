@@ -130,7 +130,7 @@ class PendingChanges:
         self.n_added += 1
         version, n_bytes = FIRST_PROVISIONAL + self.n_added, sum(map(len, change.values.values()))
         for key, mutation in change.mutations.items():
-            self.inodes[key] = _apply(mutation, before[key], version)
+            self.inodes[key] = apply_mutation(mutation, before[key], version)
             self._last_versions[key] = version
             n_bytes += len(key) + len(mutation.meta or b"")
         self._queue.append(PendingChange(change, version, n_bytes, intent))
@@ -181,7 +181,7 @@ class PendingChanges:
         }
         for change, version, _, _ in self._queue:
             for key in change.mutations.keys() & estimates.keys():
-                estimates[key] = _apply(change.mutations[key], estimates[key], version)
+                estimates[key] = apply_mutation(change.mutations[key], estimates[key], version)
         self.inodes.update(estimates)
 
     def discard(self) -> list[TreeTransaction]:
@@ -226,8 +226,10 @@ def _applies_to(change: TreeTransaction, state: Mapping[bytes, VersionedInode | 
     )
 
 
-def _apply(mutation: KeyMutation, before: VersionedInode | None, version: int) -> VersionedInode | None:
-    """Return the state of a key after a batchable mutation."""
+def apply_mutation(
+    mutation: KeyMutation, before: VersionedInode | None, version: int
+) -> VersionedInode | None:
+    """Return the state of a key after a mutation. `before` is the state of the key that it copies."""
     if mutation.meta is not None:
         return VersionedInode(decode_inode(mutation.meta, "an inode"), version)
     if not mutation.source:

@@ -31,7 +31,13 @@ from blockstore.gateway.fuse.cache.batch_conflicts import ChangeIntent, SharedDi
 from blockstore.gateway.fuse.cache.batching import BatchDriver
 from blockstore.gateway.fuse.cache.dir_leases import DirectoryLeases
 from blockstore.gateway.fuse.cache.inodes import InodeCache, VersionedInode
-from blockstore.gateway.fuse.cache.pending_changes import FIRST_PROVISIONAL, is_batchable, is_directory_key
+from blockstore.gateway.fuse.cache.orphan_holds import OrphanHolds
+from blockstore.gateway.fuse.cache.pending_changes import (
+    FIRST_PROVISIONAL,
+    apply_mutation,
+    is_batchable,
+    is_directory_key,
+)
 from blockstore.gateway.fuse.cache.quota import QuotaEstimate
 from blockstore.gateway.fuse.cache.stat_ahead import StatAhead
 from blockstore.models.bucket import is_missing_object
@@ -50,7 +56,7 @@ from blockstore.models.tree_rules import ResolvedPath, TreeTransaction, refuse
 from blockstore.trees.context import TreeContext
 from blockstore.trees.dir_leases import recall_leases, reveal_deferred_files
 from blockstore.trees.indexed_session import IndexedTreeSession
-from blockstore.trees.orphans import reclaim_removed_files
+from blockstore.trees.orphans import add_first_holds, reclaim_removed_files
 from blockstore.trees.storage import LOOKUP_ATTEMPTS_MAX, commit, is_stored_at, wait_for_mounts
 
 TIMEOUT_SECONDS = StallSeconds(300.0)
@@ -59,6 +65,7 @@ UNREACHABLE_ERRORS = (Busy, QuorumLost, Unavailable)
 """Errors that mean the store stayed unreachable. All other errors concern the request itself."""
 LOOKUP_BATCH_KEYS = 250
 PAGE_NAMES = 1_000
+INODE_KEY_PREFIXES = b"e", b"i", b"g"
 CONFIRMED_SECONDS = 5.0
 """Changes are batched only this long after a successful commit, which shows that the mount has its lock."""
 
@@ -83,16 +90,11 @@ class InodeHandle(Protocol):
     storage_key: bytes
     """The key at which the inode was last seen. `TreeAccess.find` updates it."""
     is_unlinked_elsewhere: bool
-    """Whether the file is an orphan of another mount, which deletes it when it has closed the file."""
+    """Whether the file is an orphan that another client has removed."""
 
     @property
     def file(self) -> object:
         """The open file, or None. Only an open file can outlive its last name."""
-
-
-def _note_storage_key(node: InodeHandle, storage_key: bytes) -> None:
-    if storage_key != node.storage_key:
-        node.storage_key, node.is_unlinked_elsewhere = storage_key, storage_key.startswith(b"g")
 
 
 async def _nothing() -> None:
@@ -117,6 +119,7 @@ class TreeAccess:
         self.inode_cache = InodeCache(is_fixed=bool(tree.at))
         self._stat_ahead = StatAhead()
         self.leases = DirectoryLeases()
+        self.holds = OrphanHolds(tree, TIMEOUT_SECONDS)
         self.guards: list[Guard] = []
         """Conditions added to every change. They require this mount's lock on the tree."""
         self.node_guards: list[Guard] = []
@@ -288,7 +291,7 @@ class TreeAccess:
             await self.wait_until_stored(storage_key)
             [result] = await self.fetch_with_data([storage_key], [byte_range])
             if result is not None and is_stored_at(result[1].inode, node.ino, storage_key):
-                _note_storage_key(node, storage_key)
+                await self.note_storage_key(node, storage_key)
                 return result
         for _ in range(LOOKUP_ATTEMPTS_MAX):
             if self.locate is None or (moved_to := await self.locate(node)) is None:
@@ -296,9 +299,17 @@ class TreeAccess:
             await self.wait_until_stored(moved_to)
             [result] = await self.fetch_with_data([moved_to], [byte_range])
             if result is not None and is_stored_at(result[1].inode, node.ino, moved_to):
-                _note_storage_key(node, moved_to)
+                await self.note_storage_key(node, moved_to)
                 return result
         return None
+
+    async def note_storage_key(self, node: InodeHandle, storage_key: bytes) -> None:
+        """Record where a node's inode was found, and hold it if it is an open orphan."""
+        is_orphan = storage_key.startswith(b"g")
+        if storage_key != node.storage_key:
+            node.storage_key, node.is_unlinked_elsewhere = storage_key, is_orphan
+        if is_orphan and not self.at:
+            await self.holds.take(node)
 
     async def fetch_sequences(self, keys: Sequence[bytes]) -> list[int | None]:
         """Fetch the current version of each key, with None for each missing key."""
@@ -378,7 +389,9 @@ class TreeAccess:
     ) -> list[tuple[bytes, Inode, bytes]]:
         """Return the name, inode and inode key of the listed directory entries that still exist."""
         inode_keys = [inode_key(entry.inode.ino) for _, entry in seen if entry.inode.is_elsewhere]
-        inodes = dict(zip(inode_keys, await self.fetch(inode_keys) if inode_keys else (), strict=True))
+        inodes = {key: self.find_cached_inode(key) for key in inode_keys}
+        missing = [key for key, cached in inodes.items() if cached is None]
+        inodes.update(zip(missing, await self.fetch(missing), strict=True))
         entries: list[tuple[bytes, Inode, bytes]] = []
         outdated: dict[bytes, int] = {}
         for key, entry in seen:
@@ -427,19 +440,19 @@ class TreeAccess:
         return seen.inode
 
     async def resolve(
-        self, directory: int, name: bytes, *, refresh: bool, is_new: bool = False, is_removal: bool = False
+        self, directory: int, name: bytes, *, refresh: bool, is_new: bool = False, inherits: bool = True
     ) -> ResolvedPath:
         """Resolve a name into the form that the tree's rules take.
 
         `refresh` bypasses the cache. `is_new` means that the kernel has just found the name missing, so the
-        first attempt skips the lookup. With `is_removal`, the first attempt does not fetch the directory's
-        inode, which every change of an entry outdates: a removal needs only its number.
+        first attempt skips the lookup. Without `inherits`, the first attempt does not fetch the directory's
+        inode, which every change of an entry outdates: only a new inode needs more than its number.
         """
         entry = None
         if refresh or not is_new:
             entry = None if refresh else self.find_cached_entry(directory, name)
             entry = entry or await self.fetch_entry(directory, name)
-        if is_removal and not refresh and not self.stored_by_fsync:  # a batch needs the cached inode
+        if not inherits and not refresh and not self.stored_by_fsync:  # a batch needs the cached inode
             folder = Inode(directory, stat.S_IFDIR)
         else:
             folder = await self.directory(directory, refresh=refresh)
@@ -489,6 +502,7 @@ class TreeAccess:
             if change is None:
                 return 0
             change.bounds += guards()
+            add_first_holds(self.session, self.tree.names, change)
             if may_batch and not refresh and (version := await self._try_batch(change, intent)):
                 return version
             sequence = await self.try_change(change)
@@ -497,7 +511,7 @@ class TreeAccess:
                     on_committed(sequence)
                 if change.is_unconfirmed:
                     await wait_for_mounts(self.session, sequence)
-                await reclaim_removed_files(self.session, change, TIMEOUT_SECONDS)
+                await reclaim_removed_files(self.session, change, sequence, TIMEOUT_SECONDS)
                 return sequence
             await self._recall_leases(change)
             retry.check()
@@ -531,7 +545,7 @@ class TreeAccess:
         queued = TreeTransaction(change.mutations, change.values, bounds=self.leases.bounds(change.bounds))
         version = self.batches.add(queued, self.find_cached_inode, intent)
         if version:
-            self.leases.note_change(change.mutations)
+            self.leases.note_change(change.mutations, self.now())
         return version
 
     async def _has_lock(self) -> bool:
@@ -575,12 +589,30 @@ class TreeAccess:
         """Commit a change once and return its sequence, or 0 if a condition failed and nothing changed."""
         async with self.batches.unbatched(change) if self.stored_by_fsync else nullcontext():
             change.bounds = self.leases.bounds(change.bounds) + self.guards
-            self.leases.note_change(change.mutations)
+            self.leases.note_change(change.mutations, self.now())
             return await self._commit(change)
+
+    def _predict_inodes(self, change: TreeTransaction) -> dict[bytes, VersionedInode | None]:
+        """Return the keys whose inodes are known if the change commits, each with the inode that it copies.
+
+        A copy is known only if the change depends on the cached version of its source. That excludes
+        directories, whose counters other clients update.
+        """
+        versions = {key: mutation.expected for key, mutation in change.mutations.items()} | change.conditions
+        known: dict[bytes, VersionedInode | None] = {}
+        for key, mutation in change.mutations.items():
+            if not key.startswith(INODE_KEY_PREFIXES):
+                continue
+            if mutation.meta is not None:
+                if not mutation.numbers:
+                    known[key] = None
+            elif not mutation.at and (source := self.inode_cache.find_unverified(mutation.source)):
+                known |= {key: source} if source.sequence == versions.get(mutation.source) else {}
+        return known
 
     async def _commit(self, change: TreeTransaction) -> int:
         """Send a change and update the cache. Return its sequence, or 0 if a condition failed."""
-        sent_at = self.now()
+        sent_at, known = self.now(), self._predict_inodes(change)
         load, new_inodes = self.inode_cache.begin(), list[tuple[bytes, VersionedInode | None]]()
         try:
             sequence = await commit(self.session, change, TIMEOUT_SECONDS)
@@ -588,11 +620,11 @@ class TreeAccess:
             self._confirmed_at = sent_at
             for key, mutation in change.mutations.items():
                 self.inode_cache.note(key, sequence)
-                is_inode = mutation.meta is not None and not key.startswith(b"d")
-                if is_inode and not mutation.numbers:  # the new inode is fully known
-                    new_inodes.append(
-                        (key, VersionedInode(decode_inode(mutation.meta or b"", "an inode"), sequence))
-                    )
+                if key in known:
+                    new_inodes.append((key, apply_mutation(mutation, known[key], sequence)))
+                is_deleted = mutation.meta is None and not mutation.source
+                is_latest = load.changed[key] == sequence and not load.is_void
+                self.leases.note_entry(key, may_exist=not (is_deleted and is_latest))
             return sequence
         except ReadOnlyVolume:
             self.on_demotion()

@@ -116,7 +116,12 @@ class NfsConsistency:
 
 
 def _is_orphan(node: FuseNode) -> bool:
-    return node.storage_key.startswith(b"g")
+    """Return True for an open file that this mount has removed.
+
+    An NFS client opens files by their handles, so it must learn that another client has removed one, even if
+    this mount holds it.
+    """
+    return node.storage_key.startswith(b"g") and not node.is_unlinked_elsewhere
 
 
 def find_node_ids(r: FuseRequest) -> tuple[int, ...]:

@@ -33,7 +33,6 @@ from blockstore.models.tree import (
 from blockstore.models.tree_acls import ACCESS_ACL
 from blockstore.models.tree_rules import PosixUser, TreeTransaction, refuse
 from blockstore.trees.context import allocate_number
-from blockstore.trees.orphans import reclaim_orphan
 from blockstore.trees.storage import is_stored_at
 
 DIRTY_BYTES_MAX = 64 * MiB
@@ -85,7 +84,7 @@ class FileHandlers:
         number, start, n_bytes, *_ = p.READ_IN.unpack_from(r.body)
         handle = self._state.handles[number]
         assert isinstance(handle, FuseFileHandle)
-        if handle.is_outdated:
+        if handle.is_outdated or handle.file.is_lost:
             return None
         file, end = handle.file, min(start + n_bytes, handle.file.inode.size)
         if end <= SPAN_BYTES and file.inode.size <= SPAN_BYTES:
@@ -116,6 +115,8 @@ class FileHandlers:
         flags |= handle.flags & SYNC_FLAGS
         note_write(self._state, handle)
         if flags & SYNC_FLAGS or not file.may_change(by_appending=appends) or self._is_buffer_full(file):
+            return None
+        if file.is_lost:
             return None
         if not self._state.access.quota.is_current or not may_buffer(self._state, n_bytes):
             return None
@@ -174,6 +175,8 @@ class FileHandlers:
         """Return the node's `OpenFile`, creating and registering it if needed."""
         if node.file is None:
             node.file = OpenFile(node.access, node, inode, version)
+            if (cache := self._state.closed_files.pop(node.id, None)) is not None:
+                node.file.restore_cache(cache)
             self._state.files.add(node.file)
         return node.file
 
@@ -209,7 +212,7 @@ class FileHandlers:
         if flags & os.O_ACCMODE != os.O_RDONLY:
             self._state.writable(node.id)
         truncates = bool(flags & os.O_TRUNC and flags & os.O_ACCMODE != os.O_RDONLY)
-        file = node.file
+        file, n_removal_reports = node.file, node.access.holds.n_removal_reports
         result: tuple[FetchedVersion | None, VersionedInode] | None = None
         if file is None or file.deferred_create is None:
             if (seen := await self._fetch_inode_for_open(node, flags, pid)) is not None:
@@ -223,6 +226,9 @@ class FileHandlers:
         try:
             if result is not None:
                 await file.catch_up(result[1], None if truncates else result[0])
+                file.is_lost = False
+                if node.access.holds.n_removal_reports != n_removal_reports:
+                    await self._check_not_removed(file)
             if truncates:
                 await truncate(self._state, node, 0, time.time_ns())
             elif not flags & os.O_TRUNC:  # with it, the kernel blocks the writeback that a drop may need
@@ -236,6 +242,14 @@ class FileHandlers:
         if not self._state.seconds(node.access):
             self._state.invalidate_attributes(node.id)
         return self._finish_open(node, file, flags)
+
+    async def _check_not_removed(self, file: OpenFile[FuseNode]) -> None:
+        """Hold a file that was removed while it was being opened, or raise ESTALE if it is too late."""
+        node = file.node
+        if rules.is_read_in_parts(file.inode) and (
+            await node.access.find(node) is None or not await file.fetch_keeps_spans()
+        ):
+            refuse(errno.ESTALE)
 
     async def _fetch_inode_for_open(self, node: FuseNode, flags: int, pid: int) -> VersionedInode | None:
         """Return the current inode if the file should be opened without its data, and otherwise None.
@@ -413,6 +427,7 @@ class FileHandlers:
         """Handle READ, or fail if another client has replaced or truncated what the kernel expects."""
         number, start, n_bytes, *_ = p.READ_IN.unpack_from(r.body)
         handle = self._state.handle(number)
+        await handle.file.recover()
         file, end = handle.file, min(start + n_bytes, handle.file.inode.size)
         if not start and not handle.may_have_mixed_versions:
             handle.restart()
@@ -452,6 +467,7 @@ class FileHandlers:
         number, start, n_bytes, _, _, flags, _ = p.WRITE_IN.unpack_from(r.body)
         file, data = self._state.handle(number).file, r.body[p.WRITE_IN.size :]
         flags |= self._state.handle(number).flags & SYNC_FLAGS
+        await file.recover()
         if self._is_buffer_full(file):
             await self._free_buffer(file)
         appends = bool(flags & os.O_APPEND)
@@ -512,6 +528,7 @@ class FileHandlers:
             await self._locks.release_process_locks(file.node, p.FLUSH_IN.unpack_from(r.body)[3])
         else:
             await self._state.access.sync()
+            await file.recover()
             if file.is_shared:
                 if not will_commit:  # a commit has seen the current version
                     await file.revalidate()
@@ -560,9 +577,8 @@ class FileHandlers:
         await self._locks.release(number)
         if not file.n_open:  # the file was not reopened meanwhile
             self._state.drop_file(file)
-            is_orphan = node.storage_key.startswith(b"g")  # it may have been unlinked meanwhile
-            if is_orphan and not node.is_unlinked_elsewhere:
-                await reclaim_orphan(node.access.session, node.ino, TIMEOUT_SECONDS)
+            if node.storage_key.startswith(b"g"):  # it may have been unlinked meanwhile
+                await self._state.access.holds.release(node.ino, node)
         return b""
 
     def _was_last_writer(self, handle: FuseFileHandle) -> bool:

@@ -13,6 +13,7 @@ import time
 from blockstore.codec.messages import SET
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.batch_conflicts import ChangeIntent
+from blockstore.gateway.fuse.cache.inodes import VersionedInode
 from blockstore.gateway.fuse.cache.kernel_names import OwnNameChange
 from blockstore.gateway.fuse.cache.nodes import FuseNode
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS, ResolvedEntry
@@ -28,7 +29,7 @@ from blockstore.models.tree import (
 )
 from blockstore.models.tree_rules import PosixUser, ResolvedPath, TreeTransaction, refuse
 from blockstore.trees.context import allocate_number
-from blockstore.trees.orphans import reclaim_orphan
+from blockstore.trees.storage import is_stored_at
 
 
 class NamespaceHandlers:
@@ -143,28 +144,42 @@ class NamespaceHandlers:
             await self._state.settle(node.file)
 
         async def judge(refresh: bool) -> TreeTransaction:
-            source = await self._resolve_node(node)
+            source = await self._resolve_node(node, refresh=refresh)
             await check_file_complete(self._state, node.ino, node.storage_key)
-            target = await self._state.access.resolve(parent.ino, name, refresh=refresh, is_new=True)
-            return rules.link(source, target, rules.SUPERUSER, time.time_ns())
+            target = await self._state.access.resolve(
+                parent.ino, name, refresh=refresh, is_new=True, inherits=False
+            )
+            change = rules.link(source, target, rules.SUPERUSER, time.time_ns())
+            if (
+                not refresh and source.inode_key != source.key
+            ):  # The new inode is then known without a lookup.
+                change.conditions[source.inode_key] = source.version
+            return change
 
         await self._state.access.change(judge)
         self._state.nodes.moved(node.ino, inode_key(node.ino))
-        [seen] = await self._state.access.fetch([node.storage_key])
-        if seen is None:
-            refuse(errno.ESTALE)
+        seen = await self._fetch_stored(node, refresh=False)
         if node.file is not None:
             node.file.adopt(seen)
         return self._state.entry(
             self._state.access, ResolvedEntry(seen.inode, node.storage_key, seen.sequence, 0)
         )
 
-    async def _resolve_node(self, node: FuseNode) -> ResolvedPath:
-        """Fetch a node's current inode and location, as the source of a hard link."""
-        await self._state.inode(node)
-        [seen] = await self._state.access.fetch([node.storage_key])
-        if seen is None or seen.inode.ino != node.ino:
-            refuse(errno.ESTALE)
+    async def _fetch_stored(self, node: FuseNode, *, refresh: bool) -> VersionedInode:
+        """Return a node's stored inode, from the cache unless `refresh` is set."""
+        cached = None if refresh else node.access.find_cached_inode(node.storage_key)
+        if cached is not None and is_stored_at(cached.inode, node.ino, node.storage_key):
+            return cached
+        result = await node.access.find(node)
+        return refuse(errno.ESTALE) if result is None else result[1]
+
+    async def _resolve_node(self, node: FuseNode, *, refresh: bool) -> ResolvedPath:
+        """Return a node's inode and location, as the source of a hard link."""
+        if node.access.at:
+            refuse(errno.EXDEV)
+        seen = await self._fetch_stored(node, refresh=refresh)
+        if node.storage_key.startswith(b"g"):
+            refuse(errno.ENOENT)
         directory, name = int.from_bytes(node.storage_key[1:9], "big"), node.storage_key[9:]
         if not node.storage_key.startswith(b"e"):
             return ResolvedPath(
@@ -188,7 +203,7 @@ class NamespaceHandlers:
         if inode is None or inode.is_directory or not was_open:
             return
         if not self._is_open(spot):  # it was closed during the removal
-            await reclaim_orphan(self._state.access.session, inode.ino, TIMEOUT_SECONDS)
+            await self._state.access.holds.release(inode.ino, self._state.nodes.find_file(inode.ino))
             return
         if spot.inode_key == spot.key or inode.links <= 1:
             self._state.nodes.mark_unlinked(inode.ino)
@@ -204,7 +219,7 @@ class NamespaceHandlers:
 
         async def judge(refresh: bool) -> TreeTransaction | None:
             nonlocal was_open
-            spots[:] = [await self._state.access.resolve(parent.ino, name, refresh=refresh, is_removal=True)]
+            spots[:] = [await self._state.access.resolve(parent.ino, name, refresh=refresh, inherits=False)]
             if unborn is not None and spots[0].inode is None:
                 return None
             was_open = self._is_open(spots[0])
@@ -265,12 +280,14 @@ class NamespaceHandlers:
 
         async def judge(refresh: bool) -> TreeTransaction | None:
             nonlocal was_open
-            source = await self._state.access.resolve(source_parent.ino, names[0], refresh=refresh)
+            source = await self._state.access.resolve(
+                source_parent.ino, names[0], refresh=refresh, inherits=False
+            )
             # The kernel has just looked the target up, so the cache has it if it exists.
             is_new = not flags & p.RENAME_EXCHANGE and keys[0] != keys[1]
             is_new = is_new and keys[1] not in self._state.access.inode_cache
             target = await self._state.access.resolve(
-                target_parent.ino, names[1], refresh=refresh, is_new=is_new
+                target_parent.ino, names[1], refresh=refresh, is_new=is_new, inherits=False
             )
             for spot in (source, target) if flags & p.RENAME_EXCHANGE else (source,):
                 if spot.inode is not None and spot.inode.is_directory:

@@ -56,7 +56,7 @@ class SeekAndCopyHandlers:
             self._state.tree.session, seen.inode.data, TIMEOUT_SECONDS, file.node.access.at
         )
         current = await file.node.access.find(file.node)
-        if current is None or current[1].inode.data != seen.inode.data or not file.keeps_spans:
+        if current is None or current[1].inode.data != seen.inode.data or not await file.fetch_keeps_spans():
             refuse(errno.ESTALE)
         await file.catch_up(current[1])
         return bool(looked.size), keys
@@ -133,7 +133,7 @@ class SeekAndCopyHandlers:
         (source_inode, source_sequence), (inode, sequence) = source_result[1], target_result[1]
         if inode.size > start or source_inode.size != source.inode.size:  # another client has written
             return start
-        if source_inode.data != source.data_number or not source.keeps_spans:
+        if source_inode.data != source.data_number or not await source.fetch_keeps_spans():
             return start
         spans = range(start // SPAN_BYTES, -(-end // SPAN_BYTES))
         keys = await span_keys(access.session, source_inode.data, TIMEOUT_SECONDS)

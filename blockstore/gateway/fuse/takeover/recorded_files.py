@@ -236,8 +236,6 @@ class RecordedFiles:
             handle = self._state.handles[number] = FuseFileHandle(file.node, file, record.flags)
             handle.error_code = errno.EIO if record.has_lost_writes else record.error_code
             file.n_open += 1
-            if file.node.storage_key.startswith(b"g") and not file.node.is_unlinked_elsewhere:
-                self._state.tree.names.hold_orphan(file.node.ino, file.inode.ctime / 1e9)
 
     async def _reopen_all(self, node_ids: list[int]) -> dict[int, OpenFile[FuseNode]]:
         """Return the files that still exist, by node ID."""
@@ -275,4 +273,5 @@ class RecordedFiles:
             return None
         node.file = OpenFile(node.access, node, *result[1])
         self._state.files.add(node.file)
+        await node.access.note_storage_key(node, node.storage_key)  # It continues the predecessor's hold.
         return node.file
