@@ -20,6 +20,8 @@ from blockstore.codec.grant import KEY_BYTES
 from blockstore.errors import InvalidRequest
 
 ACCESS_KEY_PREFIX: Final = "s3:"
+ENDED_KEY: Final = "ended access key"
+"""The `kind` of the `NotFound` for a key that was revoked or has expired."""
 SALT_BYTES: Final = 32
 SECRET_BYTES: Final = 25
 """Encodes to 40 characters, the length that some S3 clients expect."""

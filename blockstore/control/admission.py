@@ -14,6 +14,7 @@ from blockstore.codec.files.control_record import JOIN_PREFIX, NodeRecord, Scope
 from blockstore.codec.messages import CertificateAccess, FetchAdmission
 from blockstore.codec.scope import RANKS
 from blockstore.control.state.scopes import find_scope, require_name, require_volume
+from blockstore.control.state.terms import find_terms
 from blockstore.control.state.views import Views
 from blockstore.errors import PermissionDenied
 from blockstore.runtime.interfaces import Peer
@@ -42,7 +43,8 @@ def admit(views: Views, fingerprint: str, kind: str, name: str) -> Peer:
             "`blockstore credential create`."
         )
     if record.revoked:
-        raise PermissionDenied(f"The credential {record.name!r} has been revoked.")
+        how = "expired" if find_terms(views, record.name).has_expired else "been revoked"
+        raise PermissionDenied(f"The credential {record.name!r} has {how}.")
     if record.name != name:
         raise PermissionDenied(
             f"The client's certificate is registered as credential {record.name!r} but was issued to "

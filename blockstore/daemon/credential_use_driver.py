@@ -15,7 +15,7 @@ import trio
 
 from blockstore import config
 from blockstore.codec.access_key import is_access_key
-from blockstore.codec.messages import LocateFragment, Ok, ReadFragments, ReportUse, VolumeCall
+from blockstore.codec.messages import LocateFragment, Ok, ReadFragments, ReportUse, SnapshotClone, VolumeCall
 from blockstore.control.admission import CLIENTS
 from blockstore.control.service import ControlPlane
 from blockstore.control.state.scopes import find_given_name
@@ -77,7 +77,7 @@ class UseRecorder:
         if len(self._seen) >= SEEN_MAX:
             self._seen.clear()
         self._seen.add(request)
-        is_change = not issubclass(kind, ReadOp | ReadFragments | LocateFragment)
+        is_change = not issubclass(kind, ReadOp | ReadFragments | LocateFragment | SnapshotClone)
         if name and not (is_change and peer.role == "read"):  # The connection logs a refusal.
             self._log(VolumeAccess(peer.name, peer.address, name, is_change))
 

@@ -23,6 +23,7 @@ from blockstore.daemon.setup.node_directory import parse_listen
 from blockstore.errors import BlockStoreError, InvalidRequest, Unavailable
 from blockstore.runtime.gateway_sockets import format_host_port, is_on_loopback, listen_at
 from blockstore.runtime.loop.shutdown_signals import shutdown_signals
+from blockstore.runtime.machine.queued_log import queue_log_messages
 from blockstore.runtime.machine.service import configure_logging, notify_systemd, raise_descriptor_limit
 
 REPLACE_SECONDS: Final = 1.0
@@ -75,7 +76,7 @@ def run_gateway(
 
 async def _serve(serving: ServerFactory, on_ready: Callable[[], None], parent_fd: int | None) -> None:
     """Run a server until a shutdown signal arrives or the parent process exits."""
-    with trio.open_signal_receiver(*shutdown_signals()) as signals:
+    with queue_log_messages(), trio.open_signal_receiver(*shutdown_signals()) as signals:
         async with serving():
             on_ready()
             async with trio.open_nursery() as nursery:

@@ -129,7 +129,7 @@ class RotationMethods(CredentialMethods):
         current = next((view for view in await self.credentials(timeout=timeout) if view.name == name), None)
         if current is not None and current.state == "expired":
             raise NotFound(f"valid credential {name!r}", "credential", name).with_remedy(
-                "It has expired. Create it again with `blockstore credential create`."
+                "It has expired. Create it again with `blockstore credential create --expires`."
             )
         if current is None or current.revoked:
             raise NotFound(f"valid credential {name!r}", "credential", name)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 from functools import partial
 
+from blockstore.codec.access_key import ENDED_KEY
 from blockstore.codec.files.control_record import TermsRecord, Transaction
 from blockstore.codec.grant import KEY_BYTES
 from blockstore.codec.messages import (
@@ -140,7 +141,7 @@ async def fetch_access_key(context: CallContext, call: IncomingCall, message: Fe
     while True:
         key = credentials.get_access_key(views, name, call.peer, knows_prefixes=knows_prefixes)
         if key.ends and key.ends <= (find_ending_time(context) or 0.0):  # The store may have just opened.
-            raise NotFound(f"access key {name!r}", "access key", name)
+            raise NotFound(f"valid access key {name!r}", ENDED_KEY, name)
         if not fetched_secrets.is_unrecorded(views, name, call.peer):
             return key, ()
         request = context.replica.next_request()

@@ -15,12 +15,14 @@ hour. `node_fingerprint` and `node` then describe the latest join, which is the 
 from __future__ import annotations
 
 import hmac
+import math
 from typing import Final
 
 from msgspec.structs import replace
 
 from blockstore.codec.access_key import (
     ACCESS_KEY_PREFIX,
+    ENDED_KEY,
     check_folder_prefix,
     check_secret,
     is_access_key,
@@ -152,10 +154,11 @@ def credential_views(views: Views, now: float) -> tuple[CredentialView, ...]:
 
 def _build_view(views: Views, record: CredentialRecord, now: float) -> CredentialView:
     terms, use = find_terms(views, record.name), views.last_use(record.name)
+    overlap_ends = max((until for _, until in record.overlaps), default=0.0)
     return CredentialView(
         record.name, record.role, record.fingerprint.removeprefix(JOIN_PREFIX), record.revoked,
         record.buckets, record.ends or terms.ends, record.node, is_expired(record, now) or terms.has_expired,
-        0.0 if record.revoked else max((until for _, until in record.overlaps), default=0.0),
+        0.0 if record.revoked else min(overlap_ends, terms.ends or math.inf),
         key_options.prefixes_of(record), format_volumes(record), terms.trees,
         credential_terms.describe_secrets_right(record, terms), terms.lifetime, terms.created,
         0.0 if use is None else use.when,
@@ -287,8 +290,10 @@ def get_access_key(views: Views, name: str, caller: Peer, *, knows_prefixes: boo
     """
     credential_terms.check_may_fetch_secrets(views, caller)
     record = views.credential(name)
-    if record is None or record.revoked or not is_access_key(record.fingerprint):
+    if record is None or not is_access_key(record.fingerprint):
         raise NotFound(f"access key {name!r}", "access key", name)
+    if record.revoked:
+        raise NotFound(f"valid access key {name!r}", ENDED_KEY, name)
     role = plain_role(record.role)
     if caller.role not in ROLES or role not in ROLES[: ROLES.index(caller.role) + 1]:
         raise PermissionDenied(

@@ -23,6 +23,7 @@ from blockstore.api.store import Store
 from blockstore.bounded_cache import BoundedDict
 from blockstore.client.access_keys import AccessKey, is_valid_key_name
 from blockstore.client.gateway_requests import REPORT_INTERVAL_SECONDS, report_use
+from blockstore.codec.access_key import ENDED_KEY
 from blockstore.codec.messages import ReportUse
 from blockstore.errors import BlockStoreError, NotFound, PermissionDenied, Unavailable
 
@@ -70,6 +71,7 @@ class AccessKeyCache:
         self._store = store
         self._cache = BoundedDict[str, _CachedKey](KEYS_MAX)
         self._unknown_until = BoundedDict[str, float](KEYS_MAX)
+        self._ended = BoundedDict[str, None](KEYS_MAX)
         self._recheck_at = BoundedDict[str, float](KEYS_MAX)
         self._report_at = BoundedDict[str, float](KEYS_MAX)
         self._fetches: dict[str, _Fetch] = {}
@@ -95,6 +97,10 @@ class AccessKeyCache:
                 raise type(fetch.error)(*fetch.error.fields)
             if fetch.has_result:  # otherwise the lookup was cancelled, so retry
                 return fetch.key
+
+    def has_ended(self, name: str) -> bool:
+        """Return True if `find` has met a revoked or expired key of this name, so that it is no secret."""
+        return name in self._ended
 
     async def confirm_secret(self, key: AccessKey, is_secret: Callable[[str], bool]) -> bool:
         """Return True if `is_secret` accepts the key's secret, or a previous one during its overlap.
@@ -170,6 +176,8 @@ class AccessKeyCache:
         except (NotFound, PermissionDenied) as error:
             if isinstance(error, PermissionDenied) and name not in self._unknown_until:
                 log.warning("access_key_withheld name=%r why=%s", name, error)
+            if isinstance(error, NotFound) and error.kind == ENDED_KEY:
+                self._ended.keep(name, None)
             self._cache.pop(name, None)
             self._unknown_until.keep(name, started + NEGATIVE_CACHE_SECONDS)
             return None

@@ -310,11 +310,14 @@ class S3Service:
     async def _verify(self, call: S3Request, claim: SignatureV4 | SignatureV2 | FormSignature) -> None:
         """Verify a signature, and record its access key in the request."""
         key = await self._keys.find(claim.key)
-        if key is None:
-            raise S3Error(
-                "InvalidAccessKeyId", f"Access key {claim.key[:64]!r} does not exist or was revoked."
-            )
         record = call.request.record
+        if key is None:
+            if self._keys.has_ended(claim.key):
+                record.claimed_key = claim.key
+            raise S3Error(
+                "InvalidAccessKeyId",
+                f"Access key {claim.key[:64]!r} does not exist, has expired or was revoked.",
+            )
         record.claimed_key = key.name
         mismatches: list[S3Error] = []
 

@@ -91,6 +91,8 @@ class WebUi:
         key, record = await self._keys.find(name), request.record
         if key is None:
             record.error = "InvalidAccessKeyId"
+            if self._keys.has_ended(name):
+                record.claimed_key = name
             return None
         record.claimed_key = key.name
         if not await self._keys.confirm_secret(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from pathlib import Path
 
@@ -80,7 +81,7 @@ def rotate(
             confirm(f"Clients that use credential {name!r} will lose access immediately. Rotate it", yes)
         if is_key:
             key = store.rotate_access_key(name, overlap=overlap, secret=secret, expires_in=expires)
-            ends = max((until for _, until in key.previous), default=0.0)
+            ends = min(max((until for _, until in key.previous), default=0.0), key.ends or math.inf)
             report = report_key(key, is_supplied=secret is not None)
             text = (
                 f"Rotated access key {name}.{describe_expiry(key.ends)} The old secret "

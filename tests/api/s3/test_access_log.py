@@ -107,6 +107,14 @@ def test_lines_name_every_object_and_version(logged, log, key, bucket):
     assert pick([form], "operation", "name", "status") == [("PostObject", "form", 204)]
 
 
+def test_attempt_with_a_revoked_key_names_it(logged, log, store, bucket):
+    ended = store.create_access_key("contractor", "read")
+    store.revoke_credential("contractor")
+    with logged() as port:
+        send(port, "GET", target := f"/{bucket.name}/a", None, signed(port, ended, "GET", target))
+    assert pick(read_log(log), "key", "claimed_key", "error") == [(None, "contractor", "InvalidAccessKeyId")]
+
+
 @pytest.mark.parametrize("signature_version", ["s3", "s3v4"])
 def test_claimed_keys_are_marked_and_secrets_are_absent(logged, log, key, bucket, signature_version):
     bucket.put("a", b"1")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import runpy
 import shlex
@@ -46,3 +47,22 @@ def test_every_line_is_written_before_the_gateway_exits(tmp_path, build_argument
         output, _ = gateway.communicate(timeout=LIMIT_SECONDS)
     assert gateway.returncode == 0
     assert sorted(int(json.loads(line)["name"]) for line in output.splitlines()) == list(range(50))
+
+
+def test_gateway_serves_and_stops_although_nothing_reads_its_output(tmp_path):
+    command = [sys.executable, "-m", "blockstore_cli.main", "s3", "serve", "--listen=127.0.0.1:0"]
+    command += [f"--store={tmp_path / 'store'}", "--access-log=-"]
+    options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    with (
+        blockstore.open(tmp_path / "store"),
+        subprocess.Popen(command, env=os.environ | {"BLOCKSTORE_LOG": "DEBUG"}, **options) as gateway,
+    ):
+        try:
+            port = int(
+                next(re.findall(r":(\d+)", line)[0] for line in gateway.stdout if "Serving S3" in line)
+            )
+            statuses = {send(port, "GET", f"/bucket/{number:0900}").status for number in range(100)}
+            gateway.terminate()
+            assert (statuses, gateway.wait(LIMIT_SECONDS)) == ({403}, 0)
+        finally:
+            gateway.kill()

@@ -64,6 +64,13 @@ def test_refused_change_is_not_recorded_as_one(cluster, admin, tmp_path):
     assert ("notes", "change") not in list_accesses(cluster, "reader")
 
 
+def test_cloning_only_reads_its_source(cluster, admin, tmp_path):
+    admin.create_bucket("source").snapshot("v1")
+    with connect(cluster, certify(cluster, tmp_path, "team", "team-*", "source:read")) as team:
+        team.bucket("source").clone("v1", "team-copy")
+    assert {how for volume, how in list_accesses(cluster, "team") if volume == "source"} == {"read"}
+
+
 def test_read_through_an_index_is_recorded(cluster, admin, tmp_path):
     bucket = admin.create_bucket("images", policy="replicated(3)")
     bucket.put("big", BIG)
