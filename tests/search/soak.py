@@ -105,7 +105,7 @@ ROWS: tuple[tuple[Proof, ...], ...] = (
         Proof(
             "cluster",
             ("-m", "tests.search.simulation", "--processes", "1"),
-            share=0.3,
+            share=0.27,
             n_lines=8,
             seed_option="--first-seed",
         ),
@@ -120,6 +120,13 @@ ROWS: tuple[tuple[Proof, ...], ...] = (
             "mounts",
             ("-m", "tests.support.simulation.mounts"),
             share=0.05,
+            n_lines=1,
+            seed_option="--first-seed",
+        ),
+        Proof(
+            "held files",
+            ("-m", "tests.support.simulation.held_files"),
+            share=0.03,
             n_lines=1,
             seed_option="--first-seed",
         ),

@@ -59,6 +59,11 @@ class OwnMount:
                 ) from error
         return file
 
+    @property
+    def device(self) -> str:
+        """The device number, which its copies in other mount namespaces share."""
+        return self._device
+
     def is_attached(self) -> bool:
         """Return True if it is on its directory in this mount namespace, possibly below another mount."""
         return any(

@@ -139,7 +139,7 @@ async def serve(
     kernel_read_ahead_bytes: int | None = None,
     index_directory: Path | None = None,
     on_ready: Callable[[], None] = lambda: None,
-    on_busy: Callable[[], None] = lambda: None,
+    on_busy: Callable[[str], None] = lambda device: None,
 ) -> None:
     """Mount `tree` on `directory` and serve it until it is unmounted.
 
@@ -191,7 +191,7 @@ async def serve(
                         await trio.to_thread.run_sync(own_mount.try_unmount, abandon_on_cancel=True)
                         if connection.has_ended():
                             return  # shutdown has begun; ignore further signals
-                        on_busy()  # it is in use, possibly in another namespace or after a lazy unmount
+                        on_busy(own_mount.device)  # also in another namespace or after a lazy unmount
 
                 nursery.start_soon(heed)
                 start_background_tasks(nursery, mounted, background, snapshot)

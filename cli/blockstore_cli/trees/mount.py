@@ -368,8 +368,10 @@ def _discard_output() -> None:
     os.dup2(devnull, 2)
 
 
-def _report_busy() -> None:
+def _report_busy(device: str = "") -> None:
     print_notice("The mount is still in use. All files that were closed have been stored.")
+    for user in _describe_mounts(device) if device else ():
+        print_notice(f"It is kept alive by {user}.")
 
 
 async def _open_tree(store: aio.Store, config: CliSettings, options: MountOptions) -> aio.FileTree:
@@ -448,14 +450,17 @@ def umount(directory: Path, lazy: bool) -> None:
     print_result(report | {"still_in_use": True} if is_in_use else report, text)
 
 
-def _warn_if_in_use(device: str) -> bool:
-    """Print a warning and return True if the file system has outlasted its unmount."""
-    is_alive = is_device_alive(device)
-    users = [
+def _describe_mounts(device: str) -> list[str]:
+    return [
         f"the mount on {escape_name(path)}"
         + (f" in the mount namespace of process {pid} (`nsenter -m -t {pid}` enters it)" if pid else "")
         for pid, path in read_mount_points(device)
     ]
+
+
+def _warn_if_in_use(device: str) -> bool:
+    """Print a warning and return True if the file system has outlasted its unmount."""
+    is_alive, users = is_device_alive(device), _describe_mounts(device)
     if not users and not is_alive:
         return False
     print_notice(

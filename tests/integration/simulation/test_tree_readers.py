@@ -72,7 +72,9 @@ def raises_stale():
 
 
 @pytest.mark.parametrize("has_blocks", [False, True])
-def test_half_deleted_file_is_not_read_as_holes(has_blocks):
+def test_half_deleted_file_is_not_read_as_holes(has_blocks, monkeypatch):
+    monkeypatch.setattr("blockstore.trees.context.add_first_holds", lambda *_: None)  # as in release 0.6.0
+
     async def work(history, tree, kernel):
         if has_blocks:
             await history.change("overwrite")

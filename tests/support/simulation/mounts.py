@@ -150,13 +150,17 @@ async def mounted_tree(
     store: aio.Store,
     *,
     is_alone: bool = False,
+    is_fixed: bool = False,
     stored_by_fsync: bool = False,
     notify: NotifyEntries | None = None,
 ) -> AsyncGenerator[SimKernel]:
     tree = await store.file_tree("t", timeout=60.0)
-    mounted = MountState(context_of(tree), is_alone=is_alone, stored_by_fsync=stored_by_fsync)
+    mounted = MountState(
+        context_of(tree), is_alone=is_alone, is_fixed=is_fixed, stored_by_fsync=stored_by_fsync
+    )
     background, operations = MountBackgroundTasks(mounted), FuseDispatcher(mounted, _fetch_space)
-    await operations.locks.mount_lock.enter()
+    if not is_fixed:
+        await operations.locks.mount_lock.enter()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(background.follow, notify or _forget)
         nursery.start_soon(background.refresh)

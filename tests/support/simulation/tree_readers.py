@@ -1,8 +1,8 @@
 """Readers of a large file race with every kind of change by another client (invariant 26).
 
 A read may fail, or return only blocks that the file has held at their offsets since the reader opened it. If
-all changes meanwhile were atomic, it returns one complete version. Files are removed in the order that every
-release uses: first the entry, then the spans, and the orphan's key last.
+all changes meanwhile were atomic, it returns one complete version. `held_files.py` checks when a read
+must not fail.
 """
 
 import errno
