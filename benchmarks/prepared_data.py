@@ -37,7 +37,7 @@ def wait_until_idle(pids: Sequence[int]) -> None:
 
 
 @contextmanager
-def prepared(name: str, write: Callable[[Path], None]) -> Generator[Path]:
+def prepared(name: str, write: Callable[[Path], object]) -> Generator[Path]:
     """Provide a directory that `write` has filled, in this run or in an earlier one."""
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(os.environ.get("BENCHMARK_DATA") or temporary, name).resolve()
