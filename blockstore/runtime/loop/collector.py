@@ -97,7 +97,10 @@ def short_collections() -> Generator[None]:
 
 
 def _freeze_survivors(phase: str, info: dict[str, int]) -> None:
-    if phase == "stop" and info["generation"] == _OLDEST_GENERATION and len(gc.get_objects()) > SURVIVORS_MAX:
+    if phase != "stop" or info["generation"] != _OLDEST_GENERATION:
+        return
+    # Counting the survivors visits them again. The candidates are an upper bound that costs nothing.
+    if info["candidates"] > SURVIVORS_MAX and len(gc.get_objects()) > SURVIVORS_MAX:
         gc.freeze()
 
 
@@ -106,7 +109,13 @@ async def collect_periodically(
     expected_bytes: Callable[[], int],
     pause_if_idle: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
 ) -> None:
-    """Collect the new objects regularly, and all objects after a leak. Run this in `short_collections`."""
+    """Collect the new objects regularly, and all objects after a leak.
+
+    Run this in `short_collections`, once the process has started. It first freezes what the start has built,
+    which is too little to reach `SURVIVORS_MAX`, but would be most of the work of every collection.
+    """
+    gc.collect()
+    gc.freeze()
     detector, trims = LeakDetector(), TrimSchedule()
     while True:
         await trio.sleep(COLLECT_SECONDS)

@@ -59,6 +59,37 @@ assert max(sizes) < 150_000, max(sizes)
 """)
 
 
+def test_periodic_collections_skip_what_the_start_has_built() -> None:
+    run_program("""
+visits = []
+async def main():
+    built, garbage = [[] for _ in range(SURVIVORS_MAX // 2)], weakref.ref(Cycle())
+    await trio.sleep(COLLECT_SECONDS / 2)
+    gc.callbacks.append(lambda phase, info: visits.append(info["candidates"]))
+    await trio.sleep(5 * COLLECT_SECONDS)
+    assert garbage() is None
+run(main)
+assert 0 < max(visits) < SURVIVORS_MAX // 20, visits
+""")
+
+
+def test_cycle_of_a_long_request_is_freed_by_the_next_collection() -> None:
+    run_program("""
+async def main():
+    await trio.sleep(COLLECT_SECONDS / 2)
+    request = Cycle()
+    gc.disable()
+    for _ in range(2 * SURVIVORS_MAX):
+        Cycle()  # The next collection visits many objects, but few survive.
+    await trio.sleep(5 * COLLECT_SECONDS)
+    finished = weakref.ref(request)
+    del request
+    await trio.sleep(COLLECT_SECONDS)
+    assert finished() is None
+run(main)
+""")
+
+
 def test_new_cycles_are_freed_soon_and_frozen_ones_after_a_leak() -> None:
     run_program("""
 resident = [100]
