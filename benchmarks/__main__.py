@@ -41,6 +41,7 @@ SECTIONS = {
     "scaling": "read_scaling:measure",
     "mounts": "builtin:measure_mounts",
     "workday": "workday:measure",
+    "environments": "environments:measure",
     "small_files": "small_files:measure",
     "s3_servers": "s3_servers:measure",
     "nbd": "nbd_rates:measure",
@@ -49,7 +50,7 @@ SECTIONS = {
 }
 SUBSECTIONS = {
     "ceph_encrypted", "ceph_link", "ceph_aged", "growth", "shared_space", "scaling", "workday",
-    "backup_snapshots",
+    "environments", "backup_snapshots",
 }  # fmt: skip
 DIAGNOSTIC_COLUMNS = {
     "Slowest / fastest", "Control plane commits", "For idle volumes that did not move", "Volumes per node",

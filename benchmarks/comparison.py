@@ -21,7 +21,7 @@ from benchmarks.markdown import section, spread, table
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore_cli.dev import wait_until_settled
 from tests.support.paths import ROOT
-from tests.support.processes.release import CURRENT_SOURCE, source_of
+from tests.support.processes.release import CURRENT_SOURCE, released, source_of
 
 N_NODES = 3
 Figures = dict[str, float]
@@ -35,8 +35,13 @@ def resolve_commit(revision: str) -> str:
     return commit
 
 
-def prepare_python(commit: str | None) -> list[str]:
-    """Return the command that runs Python with the source of `commit`, or of the checkout if that is None."""
+def prepare_python(commit: str | None, *, is_released_python: bool = False) -> list[str]:
+    """Return the command that runs Python with the source of `commit`, or of the checkout if that is None.
+
+    With `is_released_python`, a commit runs on the older Python that the tests use for earlier releases.
+    """
+    if commit and is_released_python:
+        return [*released(commit), sys.executable]
     checkout = (*CURRENT_SOURCE, f"PYTHONPATH={ROOT}{os.pathsep}{ROOT / 'cli'}")
     return [*(source_of(commit) if commit else checkout), sys.executable]
 
@@ -50,6 +55,18 @@ def start_cluster() -> Generator[tuple[LocalCluster, blockstore.Store]]:
     ):
         wait_until_settled(cluster)
         yield cluster, store
+
+
+def run_rounds[Side, Result](
+    measure: Callable[[Side, int], Result], sides: Sequence[Side], n_rounds: int
+) -> list[list[Result]]:
+    """Return each side's result in every round. Each round starts with the next side."""
+    results: list[list[Result]] = [[] for _ in sides]
+    for number in range(n_rounds):
+        for offset in range(len(sides)):
+            index = (number + offset) % len(sides)
+            results[index].append(measure(sides[index], number))
+    return results
 
 
 @dataclass
@@ -69,10 +86,7 @@ class Comparison:
 
         The first side is the checkout's. With `warms_up`, an additional first round is discarded.
         """
-        results: tuple[list[Figures], ...] = ([], [])
-        for number in range(warms_up + self.args.rounds):
-            for index in (number % 2, 1 - number % 2):
-                results[index].append(measure(sides[index], number))
+        results = run_rounds(measure, sides, warms_up + self.args.rounds)
         for label in results[0][0]:
             own, other = ([figures[label] for figures in rounds[warms_up:]] for rounds in results)
             ratios = [a / b for a, b in zip(own, other, strict=True) if b]

@@ -35,18 +35,22 @@ class MeteredMount(NamedTuple):
         return MountUsage(cpu_seconds, Counter(requests))
 
 
+def require_mount_namespace() -> None:
+    if reason := enter_mount_namespace():
+        raise SystemExit(f"Could not create a mount namespace: {reason}. Run this benchmark as root.")
+
+
 @contextmanager
 def mount_tree(
-    cluster: LocalCluster, tree: str, commit: str | None, *options: str
+    cluster: LocalCluster, tree: str, commit: str | None, *options: str, is_released_python: bool = False
 ) -> Generator[MeteredMount]:
     """Mount a tree with the source of `commit`, or of the checkout if that is None.
 
     The calling thread enters a private mount namespace, so that an interrupted run leaves no mounts.
     """
-    if reason := enter_mount_namespace():
-        raise SystemExit(f"Could not create a mount namespace: {reason}. Run this benchmark as root.")
+    require_mount_namespace()
     directory = tempfile.mkdtemp(dir=cluster.directory.parent)
-    command = prepare_python(commit)
+    command = prepare_python(commit, is_released_python=is_released_python)
     command += [str(Path(__file__).with_name("metered_mount.py")), "mount", tree, directory, *options]
     command += ["--store", cluster.location, "--credentials", str(cluster.credentials)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:

@@ -95,6 +95,10 @@ def start_seaweedfs(folder: Path) -> Iterator[ComparedServer]:
         yield compared
 
 
+def read_seaweedfs_version() -> str:
+    return subprocess.check_output(["weed", "version"], text=True, stderr=subprocess.DEVNULL).split()[2]
+
+
 SERVERS = {"blockstore": start_gateway, "MinIO": start_minio, "SeaweedFS": start_seaweedfs}
 
 
@@ -184,7 +188,7 @@ def measure(n_rounds: int = N_ROUNDS) -> str:
         pairs = zip(sides["blockstore"], sides["MinIO"], strict=True)
         costs.append([label, *medians, spread(ours / theirs for (_, ours), (_, theirs) in pairs)])
     minio = subprocess.check_output(["minio", "--version"], text=True).split()[2]
-    weed = subprocess.check_output(["weed", "version"], text=True, stderr=subprocess.DEVNULL).split()[2]
+    weed = read_seaweedfs_version()
     return section(
         "Comparison with MinIO and SeaweedFS",
         f"""One gateway with one node, MinIO {minio} and SeaweedFS {weed} each store one copy, and take turns

@@ -8,7 +8,7 @@ import shutil
 import socket
 import subprocess
 import urllib.request
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
@@ -37,6 +37,8 @@ class SeaweedServer(NamedTuple):
 
     port: int
     pid: int = 0
+    master_address: str = ""
+    filer_address: str = ""
 
     def settings(self, endpoint: str = "") -> dict[str, str]:
         """Return the endpoint and credentials, complete enough that no client looks for them elsewhere."""
@@ -79,7 +81,7 @@ def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SeaweedServer]:
 
 
 @contextmanager
-def serving(folder: Path, volume_mb: int = 64) -> Iterator[SeaweedServer]:
+def serving(folder: Path, volume_mb: int = 64, extra_options: Sequence[str] = ()) -> Iterator[SeaweedServer]:
     identity = {
         "name": "backup",
         "credentials": [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}],
@@ -92,7 +94,7 @@ def serving(folder: Path, volume_mb: int = 64) -> Iterator[SeaweedServer]:
     options += [f"-{name}.port.grpc={port + 1}" for name, port in ports.items()]
     options += ["-master.telemetry=false", f"-master.volumeSizeLimitMB={volume_mb}"]
     options += ["-volume.max=500", f"-dir={folder}"]  # each bucket takes up to seven volumes
-    options += _disable_catalog_ports()
+    options += [*_disable_catalog_ports(), *extra_options]
     command = [WEED, "server", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-s3", f"-s3.config={folder}/who.json"]
     with (
         (folder / "log").open("wb") as log,
@@ -106,7 +108,8 @@ def serving(folder: Path, volume_mb: int = 64) -> Iterator[SeaweedServer]:
                 return is_listening(ports["s3"]) and try_create_bucket(bucket_url)
 
             wait_until(is_ready, f"the S3 server in {folder}", poll_seconds=0.2)
-            yield SeaweedServer(ports["s3"], server.pid)
+            master, filer = (f"127.0.0.1:{ports[name]}.{ports[name] + 1}" for name in ("master", "filer"))
+            yield SeaweedServer(ports["s3"], server.pid, master, filer)
         finally:
             server.kill()  # a graceful shutdown is slow
 
