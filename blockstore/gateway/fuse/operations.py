@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from blockstore.errors import BlockStoreError, NoSpace, NotFound, PermissionDenied, ReadOnlyVolume
 from blockstore.gateway.fuse import protocol as p
@@ -17,6 +18,7 @@ from blockstore.gateway.fuse.failure_log import FailureLog, with_errno
 from blockstore.gateway.fuse.handlers.attributes import AttributeHandlers
 from blockstore.gateway.fuse.handlers.files import FileHandlers
 from blockstore.gateway.fuse.handlers.listing import ListingHandlers
+from blockstore.gateway.fuse.handlers.lmdb_opens import LmdbOpens
 from blockstore.gateway.fuse.handlers.locks import LockHandlers
 from blockstore.gateway.fuse.handlers.lookups import DirectoryHandlers
 from blockstore.gateway.fuse.handlers.namespace import NamespaceHandlers
@@ -65,6 +67,9 @@ class FuseDispatcher:
             **self._attributes.handlers,
             **self.locks.handlers, **SeekAndCopyHandlers(mounted).handlers,
         }  # fmt: skip
+        lmdb_opens = LmdbOpens(mounted, self.locks, self.undo)
+        for op in (FuseOp.OPEN, FuseOp.CREATE):
+            self._handlers[op] = partial(lmdb_opens.respond, self._handlers[op])
         self._indexed: IndexedFiles | None = None
         if isinstance(session := mounted.access.session, IndexedTreeSession):
             self._indexed = IndexedFiles(mounted, session, self._files)

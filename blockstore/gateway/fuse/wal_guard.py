@@ -1,4 +1,4 @@
-"""Keeping SQLite away from a database whose index no longer matches its files (`wal_indexes.py`).
+"""Keeping SQLite and LMDB away from a database whose index no longer matches its files (`wal_indexes.py`).
 
 The database and its log can be neither opened, read, changed nor synced. Pages that the kernel still has
 from before the loss match the index, so they may be read. Closes and locks work, so that connections can end.
@@ -14,6 +14,7 @@ import trio
 
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.batch_conflicts import format_path
+from blockstore.gateway.fuse.lmdb_files import find_data_key
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.state import FuseFileHandle, MountState, Reply
 from blockstore.gateway.fuse.wal_indexes import INDEX_SUFFIX, LOG_SUFFIX, build_invalid_index, is_index_key
@@ -49,7 +50,7 @@ class WalGuard:
             return None
         if r.op == FuseOp.READ:
             handle, start, n_bytes, *_ = p.READ_IN.unpack_from(r.body)
-            if self._indexes.is_invalid_handle(handle):
+            if self._is_invalid_sqlite_index(r.node, handle):
                 return build_invalid_index(start, n_bytes)
         for number in _find_used_nodes(r):
             node = self._state.nodes.find_file(number)
@@ -57,7 +58,7 @@ class WalGuard:
                 continue
             if r.op == FuseOp.WRITE:
                 handle, start, n_bytes, write_flags, *_ = p.WRITE_IN.unpack_from(r.body)
-                if self._indexes.is_invalid_handle(handle):
+                if self._is_invalid_sqlite_index(r.node, handle):
                     return None  # the index will be rebuilt, and no caller would get the error
                 if write_flags & p.WRITE_CACHE and node.file is not None:
                     self._state.note_lost_pages(
@@ -65,6 +66,12 @@ class WalGuard:
                     )
             raise OSError(errno.ESTALE if r.op in READING_OPS else errno.EIO, INVALID_DATABASE)
         return None
+
+    def _is_invalid_sqlite_index(self, number: int, handle: int) -> bool:
+        """Return False for LMDB, which does not validate its lock file once it has mapped it."""
+        node = self._state.nodes.find_file(number)
+        is_lmdb = node is not None and find_data_key(node.storage_key) is not None
+        return self._indexes.is_invalid_handle(handle) and not is_lmdb
 
     async def respond(self, handler: Callable[[FuseRequest], Awaitable[Reply]], r: FuseRequest) -> Reply:
         """Run a request's handler unless it uses an invalid database, and track the handles of indexes."""
@@ -115,5 +122,5 @@ class WalGuard:
         log.error(
             "database_invalid path=%r remedy=%r",
             format_path(database, self._state.access.inode_cache.directory_entries),
-            "Writes to this SQLite database were lost. Close all its connections, and then open it again.",
+            "Writes to this database were lost. Close all its connections, and then open it again.",
         )

@@ -7,11 +7,15 @@ index open. It expects that unsynced writes are lost only together with all conn
 If one of the three files loses acknowledged writes while the index is open, the database is therefore
 *invalid* until the index's last handle has been released. Handles count instead of locks, because the kernel
 keeps the locks of a mount with `--alone` to itself. Files are named by their entry keys.
+
+LMDB's lock file is an index in the same sense: it says which commit of the data file is the latest.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+
+from blockstore.gateway.fuse.lmdb_files import find_data_key
 
 INDEX_SUFFIX, LOG_SUFFIX = b"-shm", b"-wal"
 INDEX_HEADER_BYTES = 136
@@ -23,7 +27,8 @@ def is_index_key(storage_key: bytes) -> bool:
 
 def _list_databases(storage_key: bytes) -> set[bytes]:
     """Return the keys of the databases of which a file may be a part."""
-    return {storage_key, storage_key.removesuffix(INDEX_SUFFIX), storage_key.removesuffix(LOG_SUFFIX)}
+    sqlite_keys = storage_key.removesuffix(INDEX_SUFFIX), storage_key.removesuffix(LOG_SUFFIX)
+    return {storage_key, *sqlite_keys, find_data_key(storage_key) or storage_key}
 
 
 def build_invalid_index(start: int, n_bytes: int) -> bytes:

@@ -7,7 +7,8 @@ it unlocks or closes the file.
 
 Files in snapshots cannot change, so their locks always succeed and are not stored.
 
-The index lock of an SQLite database in WAL mode excludes other mounts (`wal_databases.py`).
+The index lock of LMDB, or of an SQLite database in WAL mode, excludes other mounts (`wal_databases.py`). The
+mount itself takes *claims* on LMDB's data files, which are locks that belong to a handle (`lmdb_files.py`).
 """
 
 from __future__ import annotations
@@ -28,10 +29,11 @@ from blockstore.errors import BlockStoreError, ReadOnlyVolume
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.nodes import FuseNode
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS
+from blockstore.gateway.fuse.lmdb_files import FIRST_CLAIMED_BYTE, LmdbClaim, build_claim_group
 from blockstore.gateway.fuse.mount_lock import MountLock
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.state import HandlerTable, MountState
-from blockstore.gateway.fuse.wal_databases import REMEMBERED_MAX, WalDatabases, select_index_locks
+from blockstore.gateway.fuse.wal_databases import REMEMBERED_MAX, WalDatabases
 from blockstore.models.tree_rules import TreeTransaction, refuse
 from blockstore.trees.context import allocate_number
 from blockstore.trees.locks import (
@@ -92,6 +94,10 @@ class LockHandlers:
             FuseOp.SETLKW: self._set,
         }
 
+    @property
+    def databases(self) -> WalDatabases:
+        return self._databases
+
     async def _get(self, r: FuseRequest) -> bytes:
         """Handle GETLK by reporting the first conflicting lock, if any."""
         handle, owner, start, last, kind, _, flags, _ = p.LOCK_IN.unpack_from(r.body)
@@ -140,6 +146,8 @@ class LockHandlers:
 
     def _find_group(self, ino: int, start: int, end: int) -> LockGroup:
         """Return the group for a request. The holders of a mount share index locks only with each other."""
+        if start < end <= 0:
+            return build_claim_group(LmdbClaim((start, end)), self._find_locks(ino))
         if not self._databases.is_index(ino):
             return NO_GROUP
         modes = {lock.key: lock.is_exclusive for lock in self._find_locks(ino)}
@@ -238,7 +246,7 @@ class LockHandlers:
             return updated is not None
 
     async def _may_use_database(self, holder: FuseLockHolder, start: int, end: int, exclusive: bool) -> bool:
-        """Return False if the lock would let SQLite use an index that may be out of date.
+        """Return False if the lock would let a database use an index that may be out of date.
 
         With an exclusive lock on the database, SQLite deletes the log if the index shows nothing new in it.
 
@@ -246,7 +254,8 @@ class LockHandlers:
             OSError: With ENOLCK if one of this mount's locks on the index has expired.
         """
         if self._databases.is_index_lock(holder.ino, start, end):
-            locks = select_index_locks(self._find_locks(holder.ino))
+            self._databases.check_attempt(holder, is_exclusive=exclusive)
+            locks = self._find_index_locks(holder.ino)
             if self._joining.get(holder) and not exclusive and not locks:
                 return False
         else:
@@ -255,10 +264,13 @@ class LockHandlers:
             refuse(errno.ENOLCK)
         return True
 
+    def _find_index_locks(self, ino: int) -> list[RangeLock]:
+        return self._databases.select_index_locks(ino, self._find_locks(ino))
+
     def _find_covering_locks(self, ino: int) -> list[RangeLock]:
         """Return the index locks that cover a database or its log."""
         indexes = self._databases.find_indexes(ino)
-        return [lock for index in indexes for lock in select_index_locks(self._find_locks(index))]
+        return [lock for index in indexes for lock in self._find_index_locks(index)]
 
     async def _request_change(
         self, holder: FuseLockHolder, held: Sequence[RangeLock], start: int, end: int, exclusive: bool | None
@@ -274,6 +286,7 @@ class LockHandlers:
         if blocking and not {lock.key for lock in blocking} <= {
             lock.key for lock in self._find_locks(holder.ino)
         }:
+            self._databases.note_remote_conflict(holder)
             await self._fetch_blocking(holder, start, end, exclusive=bool(exclusive))  # for the next attempt
         return updated
 
@@ -307,8 +320,10 @@ class LockHandlers:
             self._held.pop(holder, None)
             self._pids.pop(holder, None)
         affected = {holder.ino & ~FLOCK_BIT}
-        if self._databases.is_index(holder.ino) and select_index_locks(previous) != select_index_locks(locks):
-            is_locked = bool(select_index_locks(self._find_locks(holder.ino)))
+        before, after = (self._databases.select_index_locks(holder.ino, each) for each in (previous, locks))
+        if before != after:
+            self._databases.note_holder(holder, before, after)
+            is_locked = bool(self._find_index_locks(holder.ino))
             affected |= self._databases.note_index_locks(holder.ino, is_locked=is_locked)
         for ino in affected:
             node = self._state.nodes.find_file(ino)
@@ -350,6 +365,26 @@ class LockHandlers:
             await node.file.flush()
         await self._state.access.store_pending()
 
+    # --- claims
+
+    async def try_claim(self, handle: int, ino: int, claim: LmdbClaim) -> bool:
+        """Claim a data file until the handle is released. Return False if another claim conflicts."""
+        holder = FuseLockHolder(ino, handle)
+        if holder in self._held:
+            return True
+        self._handles.setdefault(handle, set()).add(holder)
+        is_acquired = await self._change(holder, *claim.value, False)
+        if handle not in self._state.handles:  # it was released meanwhile
+            self._handles.pop(handle, None)
+            await self._end(holder)
+        return is_acquired
+
+    async def fetch_is_locked_elsewhere(self, ino: int) -> bool:
+        """Return True if another client has an fcntl() lock on the file, after expiring dead clients."""
+        async with self._busy:
+            blocking = await self._fetch_blocking(FuseLockHolder(ino, 0), 0, END_OF_FILE, exclusive=True)
+            return not {lock.key for lock in blocking} <= {lock.key for lock in self._find_locks(ino)}
+
     # --- release and renewal
 
     def has_locks(self, node: FuseNode, owner: int) -> bool:
@@ -387,7 +422,9 @@ class LockHandlers:
             if holder in self._held:
                 await self._end(holder)
 
-    async def _end(self, holder: FuseLockHolder, start: int = 0, end: int = END_OF_FILE) -> None:
+    async def _end(
+        self, holder: FuseLockHolder, start: int = FIRST_CLAIMED_BYTE, end: int = END_OF_FILE
+    ) -> None:
         """Release the holder's locks in the range, tolerating expired locks."""
         try:
             await self._leave(holder, start, end)

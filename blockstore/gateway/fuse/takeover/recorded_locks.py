@@ -143,6 +143,9 @@ class RecordedLocks(LockHandlers):
                 if handle in open_handles:
                     self._handles.setdefault(handle, set()).add(holder)
             self._record_locks(holder, [RangeLock(*lock) for lock in choose_locks(record, stored)])
+        for holder, locks in list(self._held.items()):
+            if locks[0].start < 0 and holder.owner not in open_handles:  # a claim that no RELEASE will end
+                await self._end(holder)
         if self._held and not self.mount_lock.node_lock.is_lost:
             with suppress(ReadOnlyVolume):  # the tree was demoted
                 await self._renew_all()  # servers that die young would otherwise never renew
