@@ -25,6 +25,7 @@ from blockstore.gateway.fuse.handlers.namespace import NamespaceHandlers
 from blockstore.gateway.fuse.handlers.publishing import report_missing_files
 from blockstore.gateway.fuse.handlers.seek_and_copy import SeekAndCopyHandlers
 from blockstore.gateway.fuse.handlers.snapshot_directories import SnapshotDirectories
+from blockstore.gateway.fuse.handlers.snapshot_permissions import SnapshotPermissions, follows_live_tree
 from blockstore.gateway.fuse.mount_options import KERNEL_READ_AHEAD_BYTES_MAX
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.snapshot.indexed_files import IndexedFiles
@@ -57,6 +58,7 @@ class FuseDispatcher:
         self.failures = FailureLog(mounted.nodes, mounted.access.now)
         self._wal_guard = WalGuard(mounted)
         self._files = FileHandlers(mounted, names, self.locks, self._fetch_space)
+        self._snapshot_permissions = SnapshotPermissions(mounted)
         self._attributes = AttributeHandlers(mounted)
         self._listings = ListingHandlers(mounted, snapshots)
         self._handlers: HandlerTable = {
@@ -106,6 +108,8 @@ class FuseDispatcher:
             if (reply := self._files.release_now(r)) is not None:
                 self._state.wal_indexes.note_release(*p.HANDLE_IN.unpack_from(r.body))
             return reply
+        if self._snapshot_permissions.is_query(r):
+            return None
         if r.op in (FuseOp.GETXATTR, FuseOp.LISTXATTR):
             return self._attributes.read_xattrs_now(r)
         if r.op == FuseOp.GETATTR:
@@ -126,6 +130,8 @@ class FuseDispatcher:
                 self._indexed.load_entry(parent.ino, name)
             entry = parent.access.find_cached_entry(parent.ino, name)
             if entry is not None:
+                if entry.inode.is_directory and follows_live_tree(self._state, parent):
+                    return None
                 if not parent.access.at:
                     self._state.cached_lookups.note(r.pid, parent.ino, name, entry.inode)
                 seconds = self._state.grant_name(parent, name, entry.inode, r.pid)
@@ -149,8 +155,13 @@ class FuseDispatcher:
         """Handle a request and return the reply. Store errors are converted to OSError."""
         if (check := self._state.deletion_check) is not None:
             await check.admit(r)
+        handler = self._handlers[r.op]
+        if r.op == FuseOp.LOOKUP:
+            handler = partial(self._snapshot_permissions.look_up, handler)
+        elif self._snapshot_permissions.is_query(r):
+            handler = self._snapshot_permissions.respond
         try:
-            return await self._wal_guard.respond(self._handlers[r.op], r)
+            return await self._wal_guard.respond(handler, r)
         except NoSpace as error:
             self._state.access.quota.expire()
             raise with_errno(errno.ENOSPC, error) from error

@@ -97,7 +97,7 @@ PURE_MODULES = {
     "daemon/setup": "addresses",
     "expiry": "due forecast results rules undo_log versions",
     "gateway/csi": "exchange node",
-    "gateway/fuse": "cookies incomplete_files lmdb_files wal_indexes",
+    "gateway/fuse": "cookies incomplete_files lmdb_files permission_limits wal_indexes",
     "gateway/fuse/cache": "batch_conflicts dir_leases inodes kernel_names nodes pending_changes stat_ahead",
     "gateway/nbd": "claims",
     "gateway/objects": "bucket_policy permissions snapshot_times",

@@ -172,7 +172,7 @@ class AttributeHandlers:
             is_storing = self._state.access.session.seconds_since_write_progress < STORING_SECONDS
             raise OSError(errno.EINPROGRESS if is_storing else errno.ENODATA, STORING_XATTR)
         inode = self._state.find_cached_inode(self._state.nodes.find(r.node))
-        return None if inode is None or _asks_root_for(r, LOST_WRITES_XATTR) else _encode_xattrs(r, inode)
+        return None if inode is None or _asks_root_for(r, LOST_WRITES_XATTR) else encode_xattrs(r, inode)
 
     async def _read_xattrs(self, r: FuseRequest) -> bytes:
         """Reply with the value of one extended attribute or with the list of names."""
@@ -191,7 +191,7 @@ class AttributeHandlers:
                     with suppress(OSError, BlockStoreError):
                         await file.flush()
             refuse(self._state.lost_writes.code or errno.ENODATA)
-        return _encode_xattrs(r, await self._state.inode(self._state.nodes.find(r.node)))
+        return encode_xattrs(r, await self._state.inode(self._state.nodes.find(r.node)))
 
     async def _flush(self) -> FlushReport:
         """Store the buffered changes. A full store does not fail this, and writers still get their errors."""
@@ -373,7 +373,7 @@ def _update_directory(storage_key: bytes, old: Inode, new: Inode) -> TreeTransac
     return change
 
 
-def _encode_xattrs(r: FuseRequest, inode: Inode) -> bytes:
+def encode_xattrs(r: FuseRequest, inode: Inode) -> bytes:
     """Encode one attribute's value for GETXATTR, or all names for LISTXATTR."""
     n_bytes, _ = p.GETXATTR_IN.unpack_from(r.body)
     xattrs = effective_xattrs(inode)

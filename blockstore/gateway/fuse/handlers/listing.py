@@ -16,6 +16,7 @@ from blockstore.gateway.fuse.cache.nodes import BY_TIME, SNAPSHOTS, FuseNode
 from blockstore.gateway.fuse.cache.open_file import OpenFile
 from blockstore.gateway.fuse.cache.tree_access import NEW_VIEW, NO_VIEW, PAGE_NAMES
 from blockstore.gateway.fuse.handlers.snapshot_directories import SnapshotDirectories
+from blockstore.gateway.fuse.handlers.snapshot_permissions import follows_live_tree
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.state import ATTRIBUTE_CACHE_NANOSECONDS, HandlerTable, MountState
 from blockstore.models.tree import ROOT, Inode, directory_prefix, entry_key
@@ -225,6 +226,9 @@ class ListingHandlers:
         The kernel counts the latter as a lookup, so the entry must be sent.
         """
         name, inode, storage_key = entry
+        if with_attributes and inode.is_directory and storage_key and follows_live_tree(self._state, parent):
+            number = self._state.nodes.number_of(parent.access, inode, parent.via)
+            storage_key, inode = b"", inode._replace(ino=number)  # only a lookup limits its permissions
         if not storage_key or (with_attributes and self._state.may_have_moved(parent, name, inode)):
             plain = p.encode_dirent(name, inode.ino, inode.mode, cookie)
             return p.encode_negative_entry(0) + plain if with_attributes else plain
