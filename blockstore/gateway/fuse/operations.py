@@ -26,6 +26,7 @@ from blockstore.gateway.fuse.handlers.publishing import report_missing_files
 from blockstore.gateway.fuse.handlers.seek_and_copy import SeekAndCopyHandlers
 from blockstore.gateway.fuse.handlers.snapshot_directories import SnapshotDirectories
 from blockstore.gateway.fuse.handlers.snapshot_permissions import SnapshotPermissions, follows_live_tree
+from blockstore.gateway.fuse.handlers.snapshot_shadowing import FILLING_OPS, SnapshotShadowing
 from blockstore.gateway.fuse.mount_options import KERNEL_READ_AHEAD_BYTES_MAX
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.snapshot.indexed_files import IndexedFiles
@@ -54,6 +55,7 @@ class FuseDispatcher:
         self._cached_space = (float("-inf"), 0, 0)
         names = NamespaceHandlers(mounted)
         snapshots = self._snapshots = SnapshotDirectories(mounted)
+        shadowing = SnapshotShadowing(mounted, snapshots, names.handlers[FuseOp.MKDIR])
         self.locks = locks or LockHandlers(mounted)
         self.failures = FailureLog(mounted.nodes, mounted.access.now)
         self._wal_guard = WalGuard(mounted)
@@ -64,7 +66,7 @@ class FuseDispatcher:
         self._handlers: HandlerTable = {
             FuseOp.INIT: self._begin, FuseOp.DESTROY: self._no_op, FuseOp.FSYNCDIR: self._sync_directory,
             FuseOp.STATFS: self._statfs, **names.handlers, **self._files.handlers,
-            **DirectoryHandlers(mounted, snapshots).handlers,
+            **DirectoryHandlers(mounted, snapshots, shadowing).handlers,
             **self._listings.handlers,
             **self._attributes.handlers,
             **self.locks.handlers, **SeekAndCopyHandlers(mounted).handlers,
@@ -72,6 +74,8 @@ class FuseDispatcher:
         lmdb_opens = LmdbOpens(mounted, self.locks, self.undo)
         for op in (FuseOp.OPEN, FuseOp.CREATE):
             self._handlers[op] = partial(lmdb_opens.respond, self._handlers[op])
+        for op in FILLING_OPS:
+            self._handlers[op] = partial(shadowing.respond, self._handlers[op])
         self._indexed: IndexedFiles | None = None
         if isinstance(session := mounted.access.session, IndexedTreeSession):
             self._indexed = IndexedFiles(mounted, session, self._files)

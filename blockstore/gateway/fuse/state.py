@@ -472,4 +472,5 @@ async def _nothing(node: int) -> None:
 
 def snapshot_list_inode(node: FuseNode, began: int) -> Inode:
     """Return the synthetic inode of a `.snapshots` directory."""
+    began -= 86_400 * 10**9  # rsync asks for a real one by setting its time, but only if that differs
     return Inode(node.id, stat.S_IFDIR | 0o555, links=2, mtime=began, ctime=began, atime=began)

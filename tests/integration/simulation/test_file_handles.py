@@ -286,11 +286,11 @@ def test_an_orphan_serves_a_predecessors_descriptor_but_cannot_be_opened(tmp_pat
 
 def test_entries_of_deleted_snapshots_are_removed(tmp_path: Path) -> None:
     async def work(mount, tree, numbers) -> None:
-        snapshots, roots = await mount.kernel.look_up(ROOT, ".snapshots"), {}
+        roots = {}
         for name in ("deleted", "kept"):
             await tree.write("changed", name.encode())
             await tree.snapshot(name)
-            roots[name] = await mount.kernel.look_up(snapshots, name)
+            roots[name] = await mount.kernel.look_up(await mount.kernel.look_up(ROOT, ".snapshots"), name)
         await tree.delete_snapshot("deleted")
         async with running(mount.dispatcher.maintain):
             await trio.sleep(1.0)

@@ -14,7 +14,7 @@ from blockstore.client.reads.batch_read import FetchedVersion
 from blockstore.errors import BlockStoreError, NoSpace
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.inodes import VersionedInode
-from blockstore.gateway.fuse.cache.nodes import FuseNode, content_stamp
+from blockstore.gateway.fuse.cache.nodes import SNAPSHOTS, FuseNode, content_stamp
 from blockstore.gateway.fuse.cache.open_file import OpenFile
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS, UNREACHABLE_ERRORS
 from blockstore.gateway.fuse.handlers.locks import LockHandlers
@@ -318,6 +318,7 @@ class FileHandlers:
         is_overwrite = flags & os.O_TRUNC and not flags & (os.O_EXCL | os.O_APPEND)
         is_continued = not flags & (os.O_TRUNC | os.O_EXCL)
         may_defer = self._state.is_alone or self._state.access.leases.is_leased(r.node)
+        may_defer &= name != SNAPSHOTS  # a lookup of this name recalls no lease
         # Only a stored file can inherit the mark of a missing one, because the checks fetch its entry.
         if may_defer and not (is_continued and self._state.incomplete.missing):
             may_exist = bool(is_overwrite) and self._state.is_alone

@@ -1,6 +1,7 @@
 """FUSE handlers for lookups and symbolic links.
 
-Every directory has a virtual `.snapshots` entry, which can be looked up but is never listed.
+Every directory has a virtual `.snapshots` entry, which can be looked up but is never listed. A real entry
+of that name hides it (`snapshot_shadowing.py`).
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.nodes import SNAPSHOTS
 from blockstore.gateway.fuse.cache.open_file import OpenFile
 from blockstore.gateway.fuse.handlers.snapshot_directories import SnapshotDirectories
+from blockstore.gateway.fuse.handlers.snapshot_shadowing import SnapshotShadowing
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.state import (
     FOREVER_SECONDS,
@@ -26,8 +28,10 @@ from blockstore.models.tree_rules import refuse
 
 
 class DirectoryHandlers:
-    def __init__(self, mounted: MountState, snapshots: SnapshotDirectories) -> None:
-        self._state, self._snapshots = mounted, snapshots
+    def __init__(
+        self, mounted: MountState, snapshots: SnapshotDirectories, shadowing: SnapshotShadowing
+    ) -> None:
+        self._state, self._snapshots, self._shadowing = mounted, snapshots, shadowing
         self.handlers: HandlerTable = {FuseOp.LOOKUP: self._look_up, FuseOp.READLINK: self._read_link}
 
     async def _read_link(self, r: FuseRequest) -> bytes:
@@ -44,6 +48,8 @@ class DirectoryHandlers:
             refuse(errno.ENAMETOOLONG)
         if parent.is_snapshot_list:
             return await self._snapshots.look_up(parent, name)
+        if name == SNAPSHOTS:
+            await self._shadowing.create_if_retried(parent, r)
         entry = await parent.access.fetch_missed_entry(parent.ino, name, recalls=name != SNAPSHOTS)
         is_watching = parent.access.now() <= parent.access.inode_cache.trusted_until
         if entry is not None and is_watching and self._state.may_have_moved(parent, name, entry.inode):
@@ -52,7 +58,11 @@ class DirectoryHandlers:
             self._state.cached_lookups.forget(r.pid, entry.inode.ino)
             seconds = self._state.grant_name(parent, name, entry.inode, r.pid)
             return self._state.entry(parent.access, entry, parent.via, seconds)
-        if name == SNAPSHOTS and not parent.access.at:
+        if (
+            name == SNAPSHOTS
+            and not parent.access.at
+            and await self._shadowing.fetch_is_visible(parent, r.pid)
+        ):
             node = self._state.nodes.note_snapshot_list(parent)
             return p.encode_entry(snapshot_list_inode(node, self._state.mounted_at_ns), node.id, 0)
         if parent.access.at:

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import errno
 import stat
+from contextlib import suppress
 
 from blockstore.client.history import fetch_snapshots
 from blockstore.codec.messages import SnapshotRecord
+from blockstore.errors import NotFound
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.nodes import BY_TIME, FuseNode, SnapshotRoot
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS, TreeAccess
@@ -68,6 +70,20 @@ class SnapshotDirectories:
             )
             entries.append((name, snapshot_inode._replace(ino=number), b""))  # the number that `stat` reports
         return entries
+
+    async def fetch_is_contained(self, ino: int) -> bool:
+        """Return True if a snapshot contains the directory. For most directories, the newest one does."""
+        for record in reversed(await self._fetch_snapshots()):
+            with suppress(NotFound):  # it was deleted meanwhile
+                if await self._as_of(record).fetch([inode_key(ino)]) != [None]:
+                    return True
+        return False
+
+    async def fetch_is_entry(self, name: bytes) -> bool:
+        """Return True if a `.snapshots` can have an entry of this name."""
+        return name == BY_TIME or any(
+            record.name.encode() == name for record in await self._fetch_snapshots()
+        )
 
     async def fetch_access(self, sequence: int) -> TreeAccess | None:
         """Return the `TreeAccess` of the snapshot with this sequence, or None if it was deleted."""
