@@ -33,7 +33,7 @@ ECHO_SECONDS: Final = 60.0
 """For this long, a record may be the effect of a handler's call, unless another thread makes a call."""
 
 LOGGERS: Final = (
-    "api", "audit", "backup", "control", "daemon", "file_system", "lanes", "net", "node", "volume",
+    "access", "api", "audit", "backup", "control", "daemon", "file_system", "lanes", "net", "node", "volume",
     "chunk.hedged_read", "chunk.reader_driver", "chunk.writer_driver", "consensus.raft_driver",
     "runtime.net.listening", "runtime.net.real_bus",
 )  # fmt: skip

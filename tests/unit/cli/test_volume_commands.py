@@ -184,7 +184,16 @@ def test_credential_create_reports_key_file(say: ScriptedCommands, options: str,
             "trainer",
             "write",
             file,
-            str({"volumes": None, "hosts": (), "nodes": 1, "replace": ()}),
+            str(
+                {
+                    "volumes": None,
+                    "hosts": (),
+                    "nodes": 1,
+                    "replace": (),
+                    "gateway": False,
+                    "expires_in": None,
+                }
+            ),
         )
     ] * 2
 

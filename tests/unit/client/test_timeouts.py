@@ -24,7 +24,7 @@ ARGUMENTS = {
     "disk": 1, "overlap": 1.0, "path": "/nowhere/new.pem", "enabled": True,
     "address": "tcp://127.0.0.1:1", "peer": "p", "version": "1", "mode": None,
     "pairs": [("x", b"1")], "rule": aio.Expiry(days=1), "rules": [aio.Expiry(days=1)],
-    "volumes": ["x"], "pattern": "x",
+    "volumes": ["x"], "pattern": "x", "gateway": True,
 }  # fmt: skip
 """Values for required parameters."""
 EXCLUDED_METHODS = {"list", "versions", "diff", "samples", "create_credential", "rotate_node_key"}

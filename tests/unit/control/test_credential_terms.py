@@ -193,7 +193,8 @@ def test_status_warns_a_week_before_a_used_credential_expires(cluster, lifetime,
     if idle is not None:
         use = last_use_key("app"), encode_record(LastUseRecord(YEAR - idle * DAY))
         cluster.apply(Transaction(cluster.requests.next(), (), (use,)))
-    assert [finding.severity for finding in check_expiring_credentials(cluster.views, YEAR)] == severities
+    findings = [(each.code.name, each.severity) for each in check_expiring_credentials(cluster.views, YEAR)]
+    assert findings == [("credential-expiring", severity) for severity in severities]
 
 
 # --- on simulated nodes

@@ -812,5 +812,6 @@ def test_inconsistent_chunks_are_not_called_redundant() -> None:
 
 def test_each_code_has_a_test_here() -> None:
     names = ("health_checks", "machine_health", "class_reports", "quota_checks", "space_usage")
+    names += ("credential_terms",)
     text = "".join(Path(__file__).with_name(f"test_{name}.py").read_text() for name in names)
     assert [code for code in CODES if f'"{code}"' not in text] == []
