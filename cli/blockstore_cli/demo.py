@@ -24,7 +24,7 @@ from blockstore.daemon.local_cluster import LocalCluster, LocalNode
 from blockstore.daemon.setup import setup
 from blockstore.errors import BlockStoreError, InvalidRequest
 from blockstore.formatting import format_size
-from blockstore.ids import MiB
+from blockstore.ids import KiB, MiB
 from blockstore.sync.object_transfer import run_concurrently
 from blockstore_cli.dev import wait_until_settled
 from blockstore_cli.files.transfers import run
@@ -41,6 +41,9 @@ BYTES_MAX = 60 * MiB
 
 FILE_BYTES_MAX = 4 * MiB
 """Excludes the static library of some Python installations, which would make up most of the data."""
+
+RESERVED_BYTES = 8 * KiB
+"""The room that is kept for each file that is still needed, so that large files cannot use up `BYTES_MAX`."""
 
 WRITING_SECONDS = 8.0
 """Duration of the overwrite phase. The node is killed after a quarter of it, so failover is under load."""
@@ -328,9 +331,9 @@ def _read_sample_files() -> dict[str, bytes]:
     for label, root in (("stdlib", "stdlib"), ("packages", "purelib")):
         folder = Path(sysconfig.get_path(root))
         for path in _regular_files(folder):
-            content = path.read_bytes()
-            if len(content) <= FILE_BYTES_MAX and n_bytes + len(content) <= BYTES_MAX:
-                files[f"{label}/{path.relative_to(folder).as_posix()}"] = content
+            reserved = max(0, FILES_MIN - len(files) - 1) * RESERVED_BYTES
+            if path.stat().st_size <= min(FILE_BYTES_MAX, BYTES_MAX - reserved - n_bytes):
+                content = files[f"{label}/{path.relative_to(folder).as_posix()}"] = path.read_bytes()
                 n_bytes += len(content)
         if len(files) >= FILES_MIN and n_bytes >= BYTES_MIN:
             return files
