@@ -51,4 +51,4 @@ def _may_concern(check: Fact, trees: Collection[str]) -> bool:
 
 def _withhold(check: Fact) -> Fact:
     what = f"The check `{check.code}` has a finding. {_WITHHELD}"
-    return Fact(check.code, check.severity, what, check.since, "", "", "", muted_until=check.muted_until)
+    return replace(check, what=what, meaning="", doing="", advice="", subject="", muted_by="")

@@ -49,6 +49,8 @@ _FUZZED_ELSEWHERE = {
     "gateway/fuse/protocol.py:parse_names": "splits bytes from the kernel at NUL; every input is valid",
     "gateway/fuse/protocol.py:parse_setxattr": "slices a request by the lengths that the kernel wrote",
     "gateway/fuse/protocol.py:parse_umask": "unpacks a fixed-size structure that the kernel wrote",
+    "gateway/fuse/permission_limits.py:_parse_grants": "reads an inode that is already decoded",
+    "client/access_keys.py:_parse_prefix": "looks only at the last character of a text",
     "models/bucket.py:_decode_error": "runs only on invalid input, which the bucket-meta target generates",
     "files/filter_options.py:parse_filter_options": "orders options and reads files for fuzzed parsers",
 }
