@@ -177,6 +177,7 @@ def test_revoking_names_the_fetched_keys(command, configured, admin, tmp_path): 
     for name in ("AKIAFETCHED", "unfetched"):
         admin.create_access_key(name, "edit")
     with connect(configured, certify(configured, tmp_path, "leaver", role="edit")) as leaver:
+        admin.set_credential_gateway("leaver", gateway=True)
         assert len({leaver.access_key("AKIAFETCHED").secret for _ in range(5)}) == 1
     events = admin.audit_trail(kind="secret-fetched", credential="leaver").events
     assert [event.subject for event in events] == ["AKIAFETCHED"]
