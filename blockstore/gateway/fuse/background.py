@@ -185,7 +185,7 @@ class MountBackgroundTasks:
         while True:
             with suppress(OSError, BlockStoreError):
                 for file in list(self._state.files):
-                    if file.node.storage_key.startswith(b"g"):
+                    if file.node.access.holds.may_hold(file.node):
                         await self._state.access.holds.take(file.node, renews=True)
                 if not self._state.is_fixed:
                     await reclaim_expired_orphans(self._state.tree.session, TIMEOUT_SECONDS)
@@ -197,7 +197,7 @@ class MountBackgroundTasks:
             await self._name_expiry.close()
         await self.lease_driver.end()
         for file in list(self._state.files):
-            if file.node.storage_key.startswith(b"g"):
+            if file.node.access.holds.may_hold(file.node):
                 with suppress(BlockStoreError):  # otherwise another mount deletes it after a week
                     await self._state.access.holds.release(file.node.ino)
 

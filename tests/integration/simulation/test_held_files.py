@@ -50,6 +50,25 @@ def test_repeated_release_leaves_the_other_holds(keys_max, monkeypatch):
     with_held_files(work)
 
 
+@pytest.mark.parametrize("is_during_hold", [False, True])
+def test_hold_is_released_after_a_cached_lookup_of_the_old_name(is_during_hold):
+    async def work(files):
+        await open_everywhere(files)
+        mount = files.mounts[0]
+        node = mount.state.nodes.find(mount.descriptors[0].ino)
+        old_key = node.storage_key
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(files.tree.unlink, "/f")
+            while node.storage_key == old_key or not (is_during_hold or node.access.holds.is_held(node.ino)):  # noqa: ASYNC110
+                await trio.sleep(0.0001)
+            mount.state.nodes.note(node.access, node.file.inode, old_key)
+            await mount.call(mount.close, mount.descriptors[0])
+        await files.close_all()
+        assert await files.list_leftovers() == []
+
+    with_held_files(work)
+
+
 @pytest.mark.parametrize("size", [KiB, *SIZES])
 @pytest.mark.parametrize("how", ["rmtree", "last-link", "open-elsewhere"])
 def test_every_kind_of_removal_waits_for_the_holds(how, size):

@@ -337,7 +337,7 @@ class PodChecks(ContainerScenario):
 
     def mount_secret(self, files: dict[str, str]) -> None:
         """Provide the files as symlinks to root-owned files that the pod's group can read."""
-        (mode,) = (volume["secret"]["defaultMode"] for volume in POD["volumes"] if "secret" in volume)
+        (mode,) = (volume["secret"]["defaultMode"] for volume in POD["volumes"] if volume["name"] == "join")
         for link in self.secret.glob("*.pem"):
             link.unlink()
         (self.secret / "..data").mkdir(exist_ok=True)

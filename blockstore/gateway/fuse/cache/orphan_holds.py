@@ -21,6 +21,7 @@ from blockstore.trees.orphans import find_holder, hold_orphan, release_orphan
 
 class HeldNode(Protocol):
     ino: int
+    storage_key: bytes
 
     @property
     def file(self) -> object:
@@ -36,6 +37,11 @@ class OrphanHolds:
 
     def is_held(self, ino: int) -> bool:
         return self._tree.names.keeps_spans(orphan_key(ino), ino)
+
+    def may_hold(self, node: HeldNode) -> bool:
+        """Return True if the last close must release a hold. A cached lookup can restore the old key."""
+        ino = node.ino
+        return node.storage_key.startswith(b"g") or ino in self._locks or ino in self._tree.names.orphans
 
     async def take(self, node: HeldNode, *, renews: bool = False) -> None:
         """Hold an open orphan if that is possible. Otherwise its reads fail once its data is gone."""

@@ -148,7 +148,7 @@ class FileHandlers:
         if (
             file.busy.locked()
             or self._locks.has_locks_through(number)
-            or file.node.storage_key.startswith(b"g")
+            or file.node.access.holds.may_hold(file.node)
         ):
             return None
         if not file.is_clean:
@@ -577,8 +577,9 @@ class FileHandlers:
                 await self._state.discard_changes(file, error)
         await self._locks.release(number)
         if not file.n_open:  # the file was not reopened meanwhile
+            may_hold = node.access.holds.may_hold(node)  # it may have been unlinked meanwhile
             self._state.drop_file(file)
-            if node.storage_key.startswith(b"g"):  # it may have been unlinked meanwhile
+            if may_hold:
                 await self._state.access.holds.release(node.ino, node)
         return b""
 
