@@ -43,6 +43,7 @@ class InventoryResult(msgspec.Struct, frozen=True):
     """The intact length of each fragment that may fall short when its chunk, which was open, is sealed.
 
     The disk must be listed again once one is sealed at a greater length, which may already have happened.
+    The length is 0 for an unsealed fragment whose node has restarted, because it may miss the seal itself.
     """
 
 
@@ -91,7 +92,8 @@ class DiskInventory:
             if chunk.epoch == self._epoch and _is_receiving_appends(state):
                 self._awaiting_seal.pop(chunk, None)
             elif chunk in self._awaiting_seal and not state.damaged:
-                self._awaiting_seal[chunk] = state.length
+                may_miss_seal = state.is_known is False and not state.sealed
+                self._awaiting_seal[chunk] = 0 if may_miss_seal else state.length
             if entry is None or self._disk not in entry.placement.disks:
                 self._unexpected[chunk] = None
             elif entry.length == OPEN and state.damaged:

@@ -289,7 +289,16 @@ def test_chunks_sealed_during_a_listing_need_another_unless_their_fragments_were
             FragmentState(DiskId(3), chunk(3), 1, False, doubtful=True, shard_index=2),
         ]
     )
-    assert run_unsliced(inventory.finish()).awaiting_seal == {chunk(2): 1, chunk(3): 1, chunk(4): 0}
+    assert run_unsliced(inventory.finish()).awaiting_seal == {chunk(2): 0, chunk(3): 1, chunk(4): 0}
+
+
+def test_complete_fragment_of_a_restarted_node_needs_a_listing_until_it_is_sealed() -> None:
+    for is_sealed, checked_length in ((False, 0), (True, KiB)):
+        inventory = begin_inventory(table(o1=(1, 2, 3)), epoch=2)
+        inventory.on_listed(
+            [FragmentState(DiskId(3), chunk(1), KiB, is_sealed, shard_index=2, is_known=False)]
+        )
+        assert run_unsliced(inventory.finish()).awaiting_seal == {chunk(1): checked_length}
 
 
 def test_open_chunk_of_an_earlier_epoch_needs_a_listing_after_its_seal() -> None:
