@@ -152,7 +152,8 @@ class MountBackgroundTasks:
                         continue
                     await self._state.discard_changes(file, error)
                 if not file.n_open:  # the flush at close had failed
-                    self._state.drop_file(file)
+                    with suppress(OSError, BlockStoreError):  # a hold that stays expires
+                        await self._state.close_file(file)
 
     async def drop_stale_pages(self) -> None:
         """Make the kernel drop cached data that could not be stored."""

@@ -119,7 +119,9 @@ class FuseDispatcher:
         if r.op == FuseOp.GETATTR:
             node = self._state.nodes.find(r.node)
             inode = self._state.find_cached_inode(node)
-            return None if inode is None else self._state.attributes(node, inode)
+            if inode is None or self._state.is_outdated_read(node, r):
+                return None
+            return self._state.attributes(node, inode)
         if r.op == FuseOp.LOOKUP:
             parent = self._state.nodes.find(r.node)
             if parent.is_snapshot_list:
@@ -227,6 +229,7 @@ class FuseDispatcher:
             extended_features = offered & (
                 p.DIRECT_IO_ALLOW_MMAP | self._state.permissions.extended_init_flags
             )
+        self._state.maps_direct_files = bool(extended_features & p.DIRECT_IO_ALLOW_MMAP)
         return p.INIT_OUT.pack(
             *p.VERSION,
             KERNEL_READ_AHEAD_BYTES_MAX,  # the kernel takes the smaller of this and its own setting

@@ -31,11 +31,7 @@ from blockstore.gateway.fuse.permissions import MountPermissions
 from blockstore.gateway.fuse.protocol import FuseRequest
 from blockstore.gateway.fuse.snapshot.deletion_check import DeletionCheck
 from blockstore.gateway.fuse.wal_indexes import WalIndexes
-from blockstore.models.tree import (
-    SPAN_BYTES,
-    Inode,
-    entry_key,
-)
+from blockstore.models.tree import Inode, entry_key
 from blockstore.models.tree_rules import TreeTransaction, refuse
 from blockstore.trees.context import TreeContext
 from blockstore.trees.storage import is_stored_at
@@ -51,8 +47,8 @@ CLOSED_FILES_MAX = 8
 ATTRIBUTE_CACHE_NANOSECONDS = 1_000_000
 """How long the kernel may cache attributes; it rounds this up to a tick of a few milliseconds.
 
-This saves a GETATTR right after each LOOKUP. It does not apply to files with buffered changes, nor to
-the open files of an exported mount.
+This saves a GETATTR right after each LOOKUP. It does not apply to files with buffered changes or
+replaced content, nor to the open files of an exported mount.
 """
 FOREVER_SECONDS = 86_400
 """How long the kernel may cache the contents of a snapshot."""
@@ -89,7 +85,7 @@ class PageDrops:
 class FuseFileHandle:
     """An open file description."""
 
-    __slots__ = ("_data_number", "_is_large", "error_code", "file", "flags", "has_written", "node", "reader")
+    __slots__ = ("_data_number", "error_code", "file", "flags", "has_written", "node", "reader")
 
     def __init__(self, node: FuseNode, file: OpenFile[FuseNode], flags: int) -> None:
         self.node, self.file, self.flags = node, file, flags
@@ -97,11 +93,11 @@ class FuseFileHandle:
         self.has_written = False
         self.error_code = 0
         """The errno of every close and fsync after pages of a memory mapping were lost."""
-        self._data_number, self._is_large = 0, False
+        self._data_number = 0
 
     def pin_content(self) -> None:
         """Restrict the handle to the file's current content, so that a reader gets only one version."""
-        self._data_number, self._is_large = self.file.data_number, self.file.inode.size > SPAN_BYTES
+        self._data_number = self.file.data_number
 
     def restart(self) -> None:
         """Let a reader continue with the file's current content."""
@@ -115,8 +111,8 @@ class FuseFileHandle:
 
     @property
     def may_have_mixed_versions(self) -> bool:
-        """True if the kernel may have continued a large file with its replacement's pages or size."""
-        return self._is_large and self.is_outdated
+        """True if the kernel may have continued the file with pages that another handle has read."""
+        return self.is_outdated and self.file.paged_data_number != self._data_number
 
     def check_content(self) -> None:
         """Raise ESTALE instead of continuing one version of a file with another (invariant 26)."""
@@ -162,6 +158,8 @@ class MountState:
         """False with `--no-name-cache`."""
         self.prefetches = True
         """False with `--kernel-read-ahead`."""
+        self.maps_direct_files = False
+        """Whether the kernel can map a handle that bypasses its page cache, as Linux 6.6 and later can."""
         self.kernel_names = KernelNames(self.access.inode_cache.is_own)
         self.stale_entries = StaleEntries(self.access)
         self.page_drops = PageDrops()
@@ -244,9 +242,27 @@ class MountState:
 
     def attributes(self, node: FuseNode, inode: Inode) -> bytes:
         """Encode an attribute reply with the time for which the kernel may cache it."""
-        is_changing = node.file is not None and (self.export is not None or not node.file.is_clean)
+        file = node.file
+        is_changing = file is not None and (self.export is not None or not file.is_clean or file.was_replaced)
         seconds, nanoseconds = self.seconds(node.access), 0 if is_changing else ATTRIBUTE_CACHE_NANOSECONDS
         return p.ATTRIBUTES_OUT.pack(seconds, nanoseconds, 0) + p.encode_attributes(inode, node.id)
+
+    def is_outdated_read(self, node: FuseNode, r: FuseRequest) -> bool:
+        """Return True if a GETATTR comes from a read through a handle whose content has been replaced.
+
+        The kernel sends one for each read beyond its known size, and would end the read at the new size.
+        """
+        if node.file is None or not node.file.was_replaced:
+            return False
+        flags, _, number = p.GETATTR_IN.unpack_from(r.body)
+        handle = self.handles.get(number) if flags & p.GETATTR_HAS_HANDLE else None
+        return handle is not None and handle.is_outdated
+
+    def has_outdated_reader(self, file: OpenFile[FuseNode]) -> bool:
+        """Return True if pages of the file's current content could reach a reader of its earlier content."""
+        return file.was_replaced and any(
+            handle.file is file and handle.is_outdated for handle in self.handles.values()
+        )
 
     def entry(
         self,
@@ -325,6 +341,14 @@ class MountState:
         self.files.discard(file)
         self.read_ahead.drop(file)
         self.nodes.drop_if_unused(file.node)
+
+    async def close_file(self, file: OpenFile[FuseNode]) -> None:
+        """Drop a file as `drop_file` does, and release its hold if it has been unlinked meanwhile."""
+        node = file.node
+        may_hold = node.access.holds.may_hold(node)
+        self.drop_file(file)
+        if may_hold:
+            await node.access.holds.release(node.ino, node)
 
     def find_writers(self, file: OpenFile[FuseNode]) -> list[FuseFileHandle]:
         """Return the handles through which a file is open for writing."""

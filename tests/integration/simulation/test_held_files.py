@@ -193,3 +193,22 @@ def test_rollback_leaves_no_hold_beyond_the_expiry():
         assert await files.list_leftovers() == []
 
     with_held_files(work)
+
+
+def test_failed_open_releases_its_hold(monkeypatch):
+    async def work(files):
+        await files.create("f", SIZES[2])
+        mount = files.mounts[0]
+
+        async def remove_and_fail(ino):
+            await files.tree.unlink("/f")
+            assert mount.state.access.holds.is_held(ino)
+            raise OSError(errno.EIO, "The open has failed.")
+
+        with monkeypatch.context() as patch:
+            patch.setattr(mount.state.page_drops, "wait", remove_and_fail)
+            await files.open(mount)
+        assert not mount.descriptors
+        assert await files.list_leftovers() == []
+
+    with_held_files(work)

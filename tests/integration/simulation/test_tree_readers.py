@@ -157,7 +157,7 @@ def test_every_step_of_a_rollback_shows_only_bytes_that_the_file_held(monkeypatc
     with_readers(work)
 
 
-def test_replaced_file_is_read_again_from_its_start_or_after_fsync():
+def test_replaced_file_is_read_again_as_a_whole_or_after_fsync():
     async def work(history, tree, kernel):
         await history.tree.write(PATH, b"old content")
         file, handle = await tree.open_file(PATH, os.O_RDONLY), await open_for_reading(kernel)
@@ -166,16 +166,19 @@ def test_replaced_file_is_read_again_from_its_start_or_after_fsync():
         await trio.sleep(3)
         with raises_stale():
             await file.read(4, 4)
-        with raises_stale():
-            await read_at(kernel, handle, 4)
+        for start in (4, 0):  # The kernel also asks for offset 0 to continue within the first page.
+            with raises_stale():
+                await read_at(kernel, handle, start)
         assert await file.read(0, 100) == b"new CONTENT"
+        await kernel.sync(handle)
         assert [await read_at(kernel, handle, start) for start in (0, 4)] == [b"new ", b"CONT"]
         await history.change("write")
         await kernel.sync(handle)
         assert await read_at(kernel, handle, MiB) == history.contents[-1][:4]
         await history.change("write_small")
         await trio.sleep(3)
-        with raises_stale():  # The kernel may have ended the read at the new size, without a request.
+        assert await read_at(kernel, await open_for_reading(kernel), 0) == history.contents[-1][:4]
+        with raises_stale():  # The kernel may have continued with the other handle's pages.
             await kernel.close(handle)
 
     with_readers(work)

@@ -85,6 +85,9 @@ class OpenFile[NodeT: InodeHandle]:
         self.inode = inode
         """The inode as local processes see it, including buffered changes."""
         self._stored, self._version = inode, version  # last known state at the owner
+        self._first_data_number = inode.data
+        self.paged_data_number = inode.data
+        """The data number of the content that the kernel has last read into its page cache."""
         self._first_span: bytes | None = None  # the first MiB of that version
         self._unfetched_version: FetchedVersion | None = None  # its location, if not fetched yet
         self._first_read: trio.Lock | None = None  # set while the first MiB is left to the first read
@@ -158,6 +161,11 @@ class OpenFile[NodeT: InodeHandle]:
     def data_number(self) -> int:
         """The data number of the stored content, which changes when that is replaced atomically."""
         return self._stored.data
+
+    @property
+    def was_replaced(self) -> bool:
+        """True if the content has been replaced atomically while the file was open."""
+        return self._stored.data != self._first_data_number
 
     async def fetch_keeps_spans(self) -> bool:
         """Return False if another client may be deleting the file, so that missing spans are no holes."""

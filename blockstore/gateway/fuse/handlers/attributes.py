@@ -72,7 +72,10 @@ class AttributeHandlers:
     async def _get_attributes(self, r: FuseRequest) -> bytes:
         """Handle GETATTR by replying with the node's attributes."""
         node = self._state.nodes.find(r.node)
-        return self._state.attributes(node, await self._state.inode(node))
+        inode = await self._state.inode(node)
+        if self._state.is_outdated_read(node, r):
+            refuse(errno.ESTALE)
+        return self._state.attributes(node, inode)
 
     async def _check_access(self, r: FuseRequest) -> bytes:
         """Handle ACCESS, which the kernel sends only if it does not check permissions itself.

@@ -81,12 +81,14 @@ class FileHandlers:
 
     def read_now(self, r: FuseRequest) -> Reply | None:
         """Reply to READ from memory, or return None. Sequential reads also start read-ahead."""
-        number, start, n_bytes, *_ = p.READ_IN.unpack_from(r.body)
+        number, start, n_bytes, read_flags, *_ = p.READ_IN.unpack_from(r.body)
         handle = self._state.handles[number]
         assert isinstance(handle, FuseFileHandle)
         if handle.is_outdated or handle.file.is_lost:
             return None
         file, end = handle.file, min(start + n_bytes, handle.file.inode.size)
+        if not read_flags & p.READ_HAS_OWNER:
+            file.paged_data_number = file.data_number
         if end <= SPAN_BYTES and file.inode.size <= SPAN_BYTES:
             return file.read_now(start, n_bytes)
         n_spans = 0 if handle.flags & os.O_DIRECT else handle.reader.read(start, end)
@@ -235,7 +237,8 @@ class FileHandlers:
                 await self._state.page_drops.wait(node.id)
         except BaseException:
             if file.n_open == 1 and file.is_clean:
-                self._state.drop_file(file)
+                with suppress(OSError, BlockStoreError):  # a hold that stays expires
+                    await self._state.close_file(file)
             raise
         finally:
             file.n_open -= 1
@@ -290,6 +293,8 @@ class FileHandlers:
         mode = 0
         if flags & os.O_APPEND and flags & os.O_ACCMODE != os.O_RDONLY:
             mode = p.OPEN_DIRECT_IO  # the kernel's cached file size may be stale
+        elif self._state.maps_direct_files and self._state.has_outdated_reader(file):
+            mode = p.OPEN_DIRECT_IO
         elif not self._state.lost_writes.is_stale(node) and (
             node.access.at
             or (self._state.is_alone and (self._state.export is None or node.cached is not None))
@@ -426,16 +431,16 @@ class FileHandlers:
 
     async def _read(self, r: FuseRequest) -> Reply:
         """Handle READ, or fail if another client has replaced or truncated what the kernel expects."""
-        number, start, n_bytes, *_ = p.READ_IN.unpack_from(r.body)
+        number, start, n_bytes, read_flags, *_ = p.READ_IN.unpack_from(r.body)
         handle = self._state.handle(number)
         await handle.file.recover()
         file, end = handle.file, min(start + n_bytes, handle.file.inode.size)
-        if not start and not handle.may_have_mixed_versions:
-            handle.restart()
         handle.check_content()
         generation = file.generation
         reply = await self._read_handle(handle, start, n_bytes)
         handle.check_content()
+        if not read_flags & p.READ_HAS_OWNER:
+            file.paged_data_number = file.data_number
         if file.inode.size < end and file.generation != generation and not handle.flags & os.O_DIRECT:
             # After the notice of that change, the kernel would pad a short reply and keep its old size.
             refuse(errno.ESTALE)
@@ -577,10 +582,7 @@ class FileHandlers:
                 await self._state.discard_changes(file, error)
         await self._locks.release(number)
         if not file.n_open:  # the file was not reopened meanwhile
-            may_hold = node.access.holds.may_hold(node)  # it may have been unlinked meanwhile
-            self._state.drop_file(file)
-            if may_hold:
-                await self._state.access.holds.release(node.ino, node)
+            await self._state.close_file(file)
         return b""
 
     def _was_last_writer(self, handle: FuseFileHandle) -> bool:

@@ -173,7 +173,8 @@ class LockHandlers:
     async def _lock_or_unlock(self, r: FuseRequest, scope: trio.CancelScope) -> None:
         """Handle SETLK and SETLKW, flushing before an unlock and refreshing after a lock."""
         handle, owner, start, last, kind, pid, flags, _ = p.LOCK_IN.unpack_from(r.body)
-        node = self._state.handle(handle).node
+        description = self._state.handle(handle)
+        node = description.node
         if node.access.at:
             return
         if node.file is not None and node.file.deferred_create is not None:
@@ -210,6 +211,7 @@ class LockHandlers:
         self._pids[holder] = pid
         self._handles.setdefault(handle, set()).add(holder)
         await self._state.refresh(node)
+        description.restart()
         if is_index_lock:
             await self._databases.refresh_companions(node.ino)
 
