@@ -7,12 +7,15 @@ older listing. This module does I/O only through the read functions passed to it
 from __future__ import annotations
 
 import heapq
-from bisect import bisect_right
+import threading
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
+from itertools import islice
 from operator import attrgetter
 from typing import NamedTuple
 
+from blockstore.bounded_cache import BoundedDict
 from blockstore.codec.files.backup_file import (
     BLOCK_BYTES,
     DELETED,
@@ -137,9 +140,14 @@ Read = Callable[[int, int], bytes]
 
 
 class ListingReader:
-    """A stored listing whose items are read on demand."""
+    """A stored listing whose items are read on demand.
 
-    def __init__(self, ref: ListingRef, seal: FrameCipher, read: Read, where: str) -> None:
+    One cached block is enough for lookups in key order.
+    """
+
+    def __init__(
+        self, ref: ListingRef, seal: FrameCipher, read: Read, where: str, n_cached_blocks: int = 1
+    ) -> None:
         self._seal, self._read, self._label = seal, read, where
         end = ref.size - END_BYTES
         offset = decode_end(self._read_exactly(end, END_BYTES))
@@ -148,8 +156,7 @@ class ListingReader:
         body = seal.open(offset, self._read_exactly(offset, end - offset), where)
         self.directory = decode_directory(body, where)
         self._first_keys = [block.first for block in self.directory.blocks]
-        # Caches the last block for ordered lookups.
-        self._last: tuple[ListingBlock, list[ListingItem]] | None = None
+        self._cache, self._lock = BoundedDict[int, list[ListingItem]](n_cached_blocks), threading.Lock()
 
     def _read_exactly(self, offset: int, length: int) -> bytes:
         """Read `length` bytes at `offset`, or raise `Corrupt` if the file is truncated."""
@@ -161,19 +168,18 @@ class ListingReader:
     def items(self, start: bytes = b"") -> Iterator[ListingItem]:
         """Yield the items in key order, beginning at `start`."""
         first_block = max(0, bisect_right(self._first_keys, start) - 1)
-        for block in self.directory.blocks[first_block:]:
-            for item in self._open(block):
-                if item.key >= start:
-                    yield item
+        for index in range(first_block, len(self._first_keys)):
+            items = self._open(self.directory.blocks[index])
+            yield from islice(items, bisect_left(items, start, key=attrgetter("key")), None)
 
     def _open(self, block: ListingBlock) -> list[ListingItem]:
-        """Read, decrypt and decode the items of a block, caching the most recent block."""
-        last = self._last
-        if last is not None and last[0] is block:
-            return last[1]
-        body = self._seal.open(block.offset, self._read_exactly(block.offset, block.stored), self._label)
-        items = [self._resolve_item(item, self.directory.packs) for item in decode_items(body, self._label)]
-        self._last = block, items
+        """Read, decrypt and decode the items of a block, unless it is cached."""
+        if (items := self._cache.get(block.offset)) is None:
+            frame, packs = self._read_exactly(block.offset, block.stored), self.directory.packs
+            body = self._seal.open(block.offset, frame, self._label)
+            items = [self._resolve_item(item, packs) for item in decode_items(body, self._label)]
+        with self._lock:
+            self._cache.keep(block.offset, items)
         return items
 
     def _resolve_item(self, item: ListingEntry, packs: Sequence[PackRef]) -> ListingItem:

@@ -257,13 +257,12 @@ class Repository:
         parts = writer.finish()
         return ListingRef(self.store("listing", parts), sum(map(len, parts)), writer.n_items)
 
-    def listing(self, ref: ListingRef) -> ListingReader:
+    def listing(self, ref: ListingRef, n_cached_blocks: int = 1) -> ListingReader:
         """Open a stored listing for reading."""
         path = path_of("listing", ref.digest)
         seed = seed_of(self.files.read(path, 0, HEADER_BYTES), "listing", path)
-        return ListingReader(
-            ref, FrameCipher(self._data_key, "listing", seed), partial(self.files.read, path), path
-        )
+        cipher = FrameCipher(self._data_key, "listing", seed)
+        return ListingReader(ref, cipher, partial(self.files.read, path), path, n_cached_blocks)
 
     def items(self, version: VersionRecord) -> Iterator[ListingItem]:
         """Return an iterator over the merged items of a version's listings."""

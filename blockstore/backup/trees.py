@@ -28,6 +28,8 @@ from blockstore.trees.client_state import TreeClientState
 
 VERSION_SEQUENCE = 1
 """The sequence reported for the version, which has only one state."""
+CACHED_BLOCKS = 16
+"""The decoded blocks that each listing keeps. Every lookup of a path returns to those of its ancestors."""
 
 
 class BackupSession:
@@ -35,7 +37,7 @@ class BackupSession:
 
     def __init__(self, repository: Repository, found: VersionFile, pool: ThreadPoolExecutor) -> None:
         self._repository, self._pool = repository, pool
-        self._listings = [repository.listing(ref) for ref in found.version.listings]
+        self._listings = [repository.listing(ref, CACHED_BLOCKS) for ref in found.version.listings]
 
     def _items(self, start: bytes, end: bytes) -> Iterator[ListingItem]:
         """Return an iterator over the backup's items in a key range."""

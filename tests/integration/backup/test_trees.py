@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import random
+from collections import Counter
 from pathlib import Path
 
 import pytest
 
 import blockstore
+from blockstore.backup import listing
 from tests.api.trees.test_copying import describe_directory, fill
 from tests.integration.trees.test_blocks import write_blocks
 from tests.support.command_line import CommandRunner, command
@@ -57,3 +59,25 @@ def test_tree_restores_to_a_directory_and_to_the_store(
     assert (home.listdir("/"), home.check()) == (["docs"], ([], 0))
     home.write("/docs/more", b"2")
     assert command("backup", "drill", repository, "home", "--json").json()["wrong"] == 0
+
+
+def test_restore_decodes_each_block_of_the_listing_about_once(command, store, tmp_path, monkeypatch) -> None:
+    for number in range(60):
+        folder = tmp_path / f"source/{number // 10}/{number}"
+        folder.mkdir(parents=True)
+        (folder / "f").write_bytes(b"%d" % number)
+    store.create_file_tree("nested").copy_in(tmp_path / "source", "/")
+    monkeypatch.setattr(listing, "BLOCK_BYTES", 2_000)
+    command("backup", "init", tmp_path / "repository")
+    command("backup", "run", tmp_path / "repository", "nested")
+    decoded, decode_items = Counter(), listing.decode_items
+
+    def count(body, where):
+        decoded[bytes(body)] += 1
+        return decode_items(body, where)
+
+    monkeypatch.setattr(listing, "decode_items", count)
+    command("backup", "restore", tmp_path / "repository", "nested:", tmp_path / "back")
+    assert describe_directory(tmp_path / "back") == describe_directory(tmp_path / "source")
+    assert len(decoded) > 5
+    assert max(decoded.values()) <= 2, sorted(decoded.values())
