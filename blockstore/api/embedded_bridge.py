@@ -21,6 +21,7 @@ from blockstore.client.value_source import run_inline
 from blockstore.errors import BlockStoreError
 from blockstore.ids import VolumeId
 from blockstore.models.bucket import key_of
+from blockstore.models.refusals import take_refusal_mark
 from blockstore.models.write_scheduler import WakeEvent
 from blockstore.runtime.loop.deferred_signals import defer_signals
 from blockstore.runtime.loop.idle_clock import IdleClock
@@ -91,6 +92,10 @@ class EmbeddedBridge:
             raise
         except LoopEnded:
             raise self._stopped_error() from None
+        except OSError as error:
+            if take_refusal_mark(error):
+                self._free.append(client)
+            raise
         self._free.append(client)  # Not reached after an external exception, which can corrupt the client.
         return result
 

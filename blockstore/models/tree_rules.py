@@ -21,6 +21,7 @@ import msgspec
 
 from blockstore.codec.messages import ABSENT, ADD, ANY, SET, KeyMutation
 from blockstore.config import INLINE_BYTES_MAX
+from blockstore.models.refusals import mark_refusal
 from blockstore.models.tree import (
     CTIME,
     LINKS,
@@ -148,7 +149,7 @@ class TreeTransaction(msgspec.Struct):
 
 def refuse(code: int, path: str | None = None) -> NoReturn:
     """Raise `OSError` with this errno. A mount passes no `path`, because the kernel needs only the errno."""
-    raise OSError(code, os.strerror(code), path)
+    raise mark_refusal(OSError(code, os.strerror(code), path))
 
 
 # --- permissions

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Sequence
 from typing import NamedTuple
 
 from blockstore.client.timeouts import TimeLimit
+from blockstore.models.tree_rules import refuse
 from blockstore.trees.context import TreeContext
 from blockstore.trees.metadata import stat_path
 
@@ -63,7 +65,7 @@ async def fetch_path_history(
             version = version._replace(first_snapshot=record.name, first_taken=record.created)
         versions.append(version._replace(n_snapshots=version.n_snapshots + 1, last_snapshot=record.name))
     if not versions:
-        raise FileNotFoundError(2, os.strerror(2), path)
+        refuse(errno.ENOENT, path)
     return versions[::-1]
 
 

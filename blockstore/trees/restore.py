@@ -81,10 +81,10 @@ class PathRestore:
         live, timeout = self._live, self._timeout
         spot = (await walk_path(self._snapshot, path, timeout, follow=False)).spot
         if spot.inode is None:
-            raise FileNotFoundError(2, os.strerror(2), path)
+            refuse(errno.ENOENT, path)
         may_replace = replace and target.strip("/")
         if not may_replace and await self._exists(target):
-            raise FileExistsError(17, os.strerror(17), target)
+            refuse(errno.EEXIST, target)
         parent = os.path.dirname(target.rstrip("/")) or "/"
         if dry_run:
             await self._preview(spot.inode, parent, recreate=target == path)

@@ -167,3 +167,22 @@ def test_interrupted_client_is_not_reused(store: blockstore.Store) -> None:
         bridge.run(lambda client: work(client, KeyboardInterrupt()))
     bridge.run(lambda client: work(client, None))
     assert [client is clients[0] for client in clients] == [True, True, True, False]
+
+
+def test_refusal_of_a_tree_keeps_the_client_but_a_handlers_oserror_does_not(store: blockstore.Store) -> None:
+    async def fail(client: aio.Store, error: OSError) -> None:
+        raise error
+
+    async def identify(client: aio.Store) -> aio.Store:
+        return client
+
+    tree = store.create_file_tree(f"t{uuid.uuid4().hex}")
+    first = store._bridge.run(identify)
+    with pytest.raises(FileExistsError):
+        tree.mkdir("/")
+    with pytest.raises(FileNotFoundError) as refused:
+        tree.stat("/missing")
+    assert store._bridge.run(identify) is first
+    with pytest.raises(FileNotFoundError):
+        store._bridge.run(lambda client: fail(client, refused.value))
+    assert store._bridge.run(identify) is not first
