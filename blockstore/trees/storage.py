@@ -37,7 +37,7 @@ LOOKUP_ATTEMPTS_MAX = 20
 SPAN_META = b""
 ZEROS = memoryview(bytes(SPAN_BYTES))
 BATCH_RESERVE_BYTES = 64 * 1024
-"""The space in a batch that is reserved for keys and metadata."""
+"""The least space in a batch that is reserved for keys and metadata."""
 
 
 async def commit(session: VolumeSession, change: TreeTransaction, timeout: TimeLimit) -> int:
@@ -47,12 +47,13 @@ async def commit(session: VolumeSession, change: TreeTransaction, timeout: TimeL
     """
     kind = RetireNames if change.retires_names else ChangeKeys
     refusals = RewriteBudget(session, timeout)
-    free_bytes = BATCH_BYTES_MAX - BATCH_RESERVE_BYTES
+    header_bytes = sum(len(key) + len(mutation.meta or b"") for key, mutation in change.mutations.items())
+    free_bytes = BATCH_BYTES_MAX - max(BATCH_RESERVE_BYTES, header_bytes)
     payload: list[bytes] = []
     large: dict[bytes, bytes] = {}  # Values that are written to chunks instead of the journal.
     for key in change.mutations:
         value = change.values.get(key, b"")
-        if len(value) > min(INLINE_BYTES_MAX, free_bytes):
+        if value and len(value) > min(INLINE_BYTES_MAX, free_bytes):
             large[key] = value
         elif value:
             payload.append(value)

@@ -421,3 +421,13 @@ def test_changed_small_file_is_not_overwritten_by_default(tree, tmp_path) -> Non
     with pytest.raises(FileExistsError):
         tree.copy_in(tmp_path, "/in")
     assert tree.read("/in/a") == b"1"
+
+
+def test_many_small_files_with_extended_attributes_are_uploaded(tree, tmp_path) -> None:
+    (tmp_path / "source").mkdir()
+    for number in range(300):
+        (tmp_path / f"source/{number}").write_bytes(b"%4d" % number * 1_000)
+        os.setxattr(tmp_path / f"source/{number}", "user.note", b"n" * 150)
+    tree.copy_in(tmp_path / "source", "/in")
+    assert [tree.read(f"/in/{number}") for number in range(300)] == [b"%4d" % n * 1_000 for n in range(300)]
+    assert [entry.xattrs["user.note"] for entry in tree.scandir("/in")] == [b"n" * 150] * 300
