@@ -18,7 +18,6 @@ from blockstore.api.snapshot import Snapshot
 from blockstore.api.volumes.quotas import QuotaVolume
 from blockstore.api.volumes.volume import ignore_progress
 from blockstore.arguments.boundary import check_methods
-from blockstore.client.cloning import create_clone
 from blockstore.client.history import (
     ChangeCursor,
     Changes,
@@ -81,7 +80,6 @@ from blockstore.objects.file_mode import (
 from blockstore.objects.file_uploads import FileUploads
 from blockstore.objects.object_reader import ObjectReader
 from blockstore.objects.reading import ReadMethods
-from blockstore.objects.restoring import ObjectRestorePlan, OnChanges, plan_restore, restore, restore_missing
 from blockstore.objects.streaming import put_pieces
 from blockstore.objects.write_buffer import ObjectWriteBuffer
 from blockstore.public import public
@@ -89,6 +87,14 @@ from blockstore.runtime.loop.async_compat import run_in_loop
 from blockstore.runtime.loop.await_hints import NeedsAsyncWith, NeedsNoAwait, explain_missing_await
 from blockstore.runtime.machine.lazy_module import lazy_module
 from blockstore.sync.callbacks import Copied, OnProgress, OnSkipped, ignore_copy_progress, raise_on_skipped
+lazy from blockstore.client.cloning import create_clone
+lazy from blockstore.objects.restoring import (
+    ObjectRestorePlan,
+    OnChanges,
+    plan_restore,
+    restore,
+    restore_missing,
+)
 
 if TYPE_CHECKING:
     from blockstore.objects import async_file, copying, object_file

@@ -19,7 +19,7 @@ from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import InvalidRequest, ObjectLocked
 from blockstore.models.bucket import ObjectInfo, info_of, key_of
 from blockstore.models.object_history import RetentionMode, UndeleteResult, VersionId, VersionInfo, Versioning
-from blockstore.objects.restoring import ObjectRestorePlan, OnChanges, plan_restore
+lazy from blockstore.objects.restoring import ObjectRestorePlan, OnChanges, plan_restore
 
 if TYPE_CHECKING:
     from blockstore.objects.versions.rewinding import VersionRestore

@@ -31,7 +31,7 @@ from blockstore.codec.wire.general_messages import Request, check_fields, check_
 from blockstore.errors import BlockStoreError, DeadlineExceeded, InvalidRequest, NotFound, Unavailable
 from blockstore.public import public
 from blockstore.runtime.interfaces import Address
-from blockstore.text_file import decode_text_file
+lazy from blockstore.text_file import decode_text_file
 
 SECRET_FILE_BYTES_MAX = 4_096
 

@@ -10,7 +10,6 @@ from typing import Protocol
 import msgspec
 
 from blockstore.control.state.views import AddressOverride
-from blockstore.daemon.metrics_access import MetricsHandler
 from blockstore.ids import NodeId, VolumeId
 from blockstore.metrics import Metric
 from blockstore.runtime.buffers import BufferPool
@@ -30,6 +29,7 @@ from blockstore.runtime.interfaces import (
 )
 from blockstore.runtime.net.connection_budget import ConnectionBudget
 from blockstore.volume.memory.shares import MemoryShares
+lazy from blockstore.daemon.metrics_access import MetricsHandler
 
 
 class NodeBus(Bus, Protocol):

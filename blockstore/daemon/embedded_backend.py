@@ -16,7 +16,6 @@ from blockstore.control.state.views import NO_ADDRESS_OVERRIDES
 from blockstore.daemon.backends import AuthCallbacks, NodeBus
 from blockstore.daemon.base_backend import BaseBackend
 from blockstore.daemon.disks.startup_sync import StartupSync
-from blockstore.daemon.metrics_access import MetricsHandler
 from blockstore.daemon.setup.node_directory import CONTROL, READER, NodeDirectory, NodeFile
 from blockstore.errors import AddressInUse, PermissionDenied, StoreLocked
 from blockstore.ids import VolumeId
@@ -44,6 +43,7 @@ from blockstore.runtime.net.peer_identity import check_expected_node
 from blockstore.runtime.net.rpc_server import RealListener
 from blockstore.runtime.trio_caller import TrioCaller
 from blockstore.volume.memory.shares import BUDGET_BYTES_MIN
+lazy from blockstore.daemon.metrics_access import MetricsHandler
 
 log = logging.getLogger("blockstore.daemon")
 

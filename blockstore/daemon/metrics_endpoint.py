@@ -19,13 +19,13 @@ from blockstore.control.health.class_space import class_metrics
 from blockstore.control.health.rebalancing import rebalancing_metrics
 from blockstore.control.health.space_usage import usage_metrics
 from blockstore.control.service import ControlPlane
-from blockstore.daemon.metrics_access import hide_names
 from blockstore.ids import DiskId
 from blockstore.metrics import Metric, gauge, with_labels
 from blockstore.node.disk.fragment_store import FragmentStore
-from blockstore.runtime.http.messages import HttpRequest, HttpResponse, text_response
 from blockstore.version import RELEASE
 from blockstore.volume.serving.hosting_driver import VolumeHost
+lazy from blockstore.daemon.metrics_access import hide_names
+lazy from blockstore.runtime.http.messages import HttpRequest, HttpResponse, text_response
 
 
 class MetricSource(Protocol):

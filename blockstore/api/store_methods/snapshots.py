@@ -35,8 +35,8 @@ from blockstore.ids import NodeId, VolumeId
 from blockstore.models import block
 from blockstore.models.bucket import check_snapshot_name
 from blockstore.runtime.machine.lazy_module import lazy_module
-from blockstore.schedules.normalization import normalize_rules, normalize_zone
 from blockstore.schedules.slots import FALLBACK_ZONE, local_zone, parse_time
+lazy from blockstore.schedules.normalization import normalize_rules, normalize_zone
 
 if TYPE_CHECKING:
     from blockstore.api import block_device as device_api

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 from blockstore.arguments.boundary import check_methods
-from blockstore.client.cloning import Sharing, fetch_sharing, flatten
 from blockstore.client.history import SnapshotSelector, choose_snapshot, fetch_snapshots, take_snapshot
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
@@ -15,6 +14,7 @@ from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import NotFound, SnapshotHeld, kind_words
 from blockstore.models.bucket import check_snapshot_name
 from blockstore.runtime.loop.await_hints import explain_missing_await
+lazy from blockstore.client.cloning import Sharing, fetch_sharing, flatten
 
 
 def ignore_progress(n_done: int) -> None:
