@@ -13,7 +13,7 @@ from blockstore.backup.object_history.loader import HistoryLoader
 from blockstore.backup.rebuild.snapshots import StateReplay
 from blockstore.backup.repository import open_repository
 from blockstore.backup.volume import BackupVolume
-from blockstore.errors import Unavailable
+from blockstore.errors import Corrupt, Unavailable
 from blockstore.ids import KiB, MiB
 from blockstore.runtime.object_store import DirectoryStore
 from tests.support.backup.fixtures import SECRET
@@ -41,7 +41,7 @@ class Site:
         store = store or f"new{next(self._numbers)}"
         output = self.backup("rebuild", *words, store=store, code=code)
         with blockstore.open(self.directory / store) as rebuilt:
-            return output, describe_store(rebuilt)
+            return output, describe_store(rebuilt, [Corrupt] if output.code == 74 else [])
 
     def files(self, folder):
         return {path for path in (self.repository / folder).rglob("*") if path.is_file()}

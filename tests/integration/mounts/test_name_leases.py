@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import ctypes
+import errno
 import os
 import signal
 import struct
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -51,14 +53,26 @@ def is_in_name_cache(path) -> bool:
 def test_cause_of_a_short_write_is_logged(store, store_path, mount) -> None:
     tree = store.create_file_tree(f"short{next(NUMBERS)}")
     mounted = mount(store_path, tree.name, stderr=subprocess.PIPE)
-    file = os.open(mounted.directory / "weights", os.O_CREAT | os.O_WRONLY)
-    os.write(file, b"x")
-    os.fsync(file)
-    tree.unlink("weights")
-    n_bytes = os.pwrite(file, bytes(24 * MiB), 0)
-    with pytest.raises(OSError, match="Stale"):
-        os.close(file)
+
+    def write_to_a_removed_file() -> int:
+        file = os.open(mounted.directory / "weights", os.O_CREAT | os.O_WRONLY)
+        os.write(file, b"x")
+        os.fsync(file)
+        tree.unlink("weights")
+        try:
+            n_bytes = os.pwrite(file, bytes(24 * MiB), 0)
+        except OSError as error:  # A mount that already knows of the removal can refuse the first part too.
+            if error.errno != errno.ESTALE:
+                raise
+            with suppress(OSError):
+                os.close(file)
+            return 0
+        with pytest.raises(OSError, match="Stale"):
+            os.close(file)
+        return n_bytes
+
+    n_bytes = write_to_a_removed_file() or write_to_a_removed_file() or write_to_a_removed_file()
     mounted.process.send_signal(signal.SIGTERM)
     log = mounted.process.communicate(timeout=60)[1]
-    assert n_bytes < 24 * MiB
+    assert 0 < n_bytes < 24 * MiB
     assert f"request_failed op=WRITE path='/weights' offset={n_bytes} " in log

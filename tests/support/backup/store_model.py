@@ -2,6 +2,8 @@
 
 import hashlib
 import re
+from contextlib import suppress
+from functools import partial
 from itertools import count
 
 from blockstore.backup.volume import BackupVolume
@@ -91,8 +93,13 @@ def describe_objects(view):
     return [(info.name, info.metadata, info.modified, digest(view.get(info.name))) for info in view.list()]
 
 
-def describe_files(view):
-    return [(entry.name, entry.stat()[:], digest(view.read(entry.path))) for entry in view.scandir("/")]
+def describe_files(view, damage_errors=()):
+    def read(path):
+        with suppress(*damage_errors):
+            return digest(view.read(path))
+        return "damaged"
+
+    return [(entry.name, entry.stat()[:], read(entry.path)) for entry in view.scandir("/")]
 
 
 def describe_blocks(view):
@@ -106,12 +113,15 @@ def describe_history(bucket):
     ]
 
 
-def describe_store(store):
-    """Return the content of each volume by its name, and of each snapshot by `VOLUME@SNAPSHOT`."""
+def describe_store(store, damage_errors=()):
+    """Return the content of each volume by its name, and of each snapshot by `VOLUME@SNAPSHOT`.
+
+    A tree's file whose read raises one of `damage_errors` differs from every intact file.
+    """
     description = {}
     for views, open_volume, describe in (
         (store.buckets(), store.bucket, describe_objects),
-        (store.file_trees(), store.file_tree, describe_files),
+        (store.file_trees(), store.file_tree, partial(describe_files, damage_errors=damage_errors)),
         (store.block_devices(), store.block_device, describe_blocks),
     ):
         for view in views:
