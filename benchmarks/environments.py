@@ -224,11 +224,12 @@ def compare(
         own, *others = ([run[label][CPU] for run in runs] for runs in results)
         ratios = ([ours / theirs for ours, theirs in zip(own, other, strict=True)] for other in others)
         costs.append([label, *(spread(row, ".1f") for row in (own, *others)), *map(spread, ratios)])
+    optuna = f", and Optuna {version('optuna')} runs {N_TRIALS} trials" if "optuna" in names else ""
     python = "the older Python of its users" if is_released_python else "the same Python"
     return section(
         "Python environments in a mount",
-        f"""uv {version("uv")} installs {wheels.n_files:,} files offline, with its cache in the mount, and
-        Optuna {version("optuna")} runs {N_TRIALS} trials. The mount is remote, on {N_NODES} new nodes. For
+        f"""uv {version("uv")} installs {wheels.n_files:,} files offline, with its cache in the
+        mount{optuna}. The mount is remote, on {N_NODES} new nodes. For
         {commit}, both run that commit on {python}. SeaweedFS {read_seaweedfs_version()} keeps {N_NODES}
         copies, with neither TLS nor syncs. The sides alternate for {n_rounds} rounds. CPU time covers all
         processes until {SETTLE_SECONDS:.0f} s after the job. Command:
