@@ -116,11 +116,13 @@ class FuseConnection:
 
     async def invalidate_data(self, node: int) -> None:
         """Invalidate the kernel's cached pages and attributes of a file."""
-        await self._send_blocking([protocol.encode_inode_invalidation(node)])
+        numbers = self._operations.find_kernel_ids(node)
+        await self._send_blocking([protocol.encode_inode_invalidation(number) for number in numbers])
 
     def invalidate_attributes(self, node: int) -> None:
         """Invalidate the kernel's cached attributes of a file. This never blocks."""
-        self._send(protocol.encode_inode_invalidation(node, -1))
+        for number in self._operations.find_kernel_ids(node):
+            self._send(protocol.encode_inode_invalidation(number, -1))
 
     def _dispatch(self, nursery: trio.Nursery, request: FuseRequest) -> None:
         """Reply to a request inline if possible, and otherwise start a task for it."""

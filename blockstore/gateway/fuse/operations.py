@@ -88,6 +88,10 @@ class FuseDispatcher:
         """Close the dispatcher's files, after its last request has ended."""
         self._listings.close()
 
+    def find_kernel_ids(self, node: int) -> tuple[int, ...]:
+        """Return the node IDs that an invalidation of `node` must reach."""
+        return self._state.nodes.find_kernel_ids(node)
+
     def is_cancellable(self, r: FuseRequest) -> bool:
         """Return True if the request may be abandoned when its caller no longer waits for it."""
         return r.op == FuseOp.SETLKW
@@ -229,7 +233,6 @@ class FuseDispatcher:
             extended_features = offered & (
                 p.DIRECT_IO_ALLOW_MMAP | self._state.permissions.extended_init_flags
             )
-        self._state.maps_direct_files = bool(extended_features & p.DIRECT_IO_ALLOW_MMAP)
         return p.INIT_OUT.pack(
             *p.VERSION,
             KERNEL_READ_AHEAD_BYTES_MAX,  # the kernel takes the smaller of this and its own setting

@@ -219,16 +219,18 @@ def encode_attributes(inode: Inode, number: int) -> bytes:
 
 
 def encode_entry(
-    inode: Inode, node: int, seconds: int, name_seconds: float = 0, nanoseconds: int = 0
+    inode: Inode, node: int, seconds: int, name_seconds: float = 0, nanoseconds: int = 0, lookup_id: int = 0
 ) -> bytes:
     """Encode a lookup reply.
 
     The kernel may cache the entry and the attributes for `seconds`. `name_seconds` is a minimum for
-    the entry alone, and `nanoseconds` is added for the attributes.
+    the entry alone, and `nanoseconds` is added for the attributes. `node` is both `st_ino` and the node ID,
+    unless `lookup_id` replaces the latter.
     """
     fixed = ENTRY_OUT.pack(
-        node, 0, max(seconds, int(name_seconds)), seconds, int(name_seconds % 1 * 1e9), nanoseconds
-    )
+        lookup_id or node, 0, max(seconds, int(name_seconds)), seconds, int(name_seconds % 1 * 1e9),
+        nanoseconds,
+    )  # fmt: skip
     return fixed + encode_attributes(inode, node)
 
 

@@ -85,10 +85,12 @@ class PageDrops:
 class FuseFileHandle:
     """An open file description."""
 
-    __slots__ = ("_data_number", "error_code", "file", "flags", "has_written", "node", "reader")
+    __slots__ = ("_data_number", "error_code", "file", "flags", "has_written", "kernel_id", "node", "reader")
 
-    def __init__(self, node: FuseNode, file: OpenFile[FuseNode], flags: int) -> None:
+    def __init__(self, node: FuseNode, file: OpenFile[FuseNode], flags: int, kernel_id: int = 0) -> None:
         self.node, self.file, self.flags = node, file, flags
+        self.kernel_id = kernel_id or node.id
+        """The node ID that was opened. Handles with the same one share their pages."""
         self.reader = SequentialReadDetector()
         self.has_written = False
         self.error_code = 0
@@ -108,11 +110,6 @@ class FuseFileHandle:
     def is_outdated(self) -> bool:
         """True if the pinned content has been replaced atomically."""
         return self._data_number != 0 and self._data_number != self.file.data_number
-
-    @property
-    def may_have_mixed_versions(self) -> bool:
-        """True if the kernel may have continued the file with pages that another handle has read."""
-        return self.is_outdated and self.file.paged_data_number != self._data_number
 
     def check_content(self) -> None:
         """Raise ESTALE instead of continuing one version of a file with another (invariant 26)."""
@@ -158,8 +155,6 @@ class MountState:
         """False with `--no-name-cache`."""
         self.prefetches = True
         """False with `--kernel-read-ahead`."""
-        self.maps_direct_files = False
-        """Whether the kernel can map a handle that bypasses its page cache, as Linux 6.6 and later can."""
         self.kernel_names = KernelNames(self.access.inode_cache.is_own)
         self.stale_entries = StaleEntries(self.access)
         self.page_drops = PageDrops()
@@ -248,21 +243,36 @@ class MountState:
         return p.ATTRIBUTES_OUT.pack(seconds, nanoseconds, 0) + p.encode_attributes(inode, node.id)
 
     def is_outdated_read(self, node: FuseNode, r: FuseRequest) -> bool:
-        """Return True if a GETATTR comes from a read through a handle whose content has been replaced.
+        """Return True if the reply to a GETATTR could end a reader of replaced content without an error.
 
-        The kernel sends one for each read beyond its known size, and would end the read at the new size.
+        The kernel sends one for each `read` beyond its known size. `sendfile` just ends at that size.
         """
-        if node.file is None or not node.file.was_replaced:
+        file = node.file
+        if file is None or not file.was_replaced:
             return False
+        if file.inode.size < file.replaced_bytes_max and self.has_outdated_reader(file, r.node):
+            return True
         flags, _, number = p.GETATTR_IN.unpack_from(r.body)
         handle = self.handles.get(number) if flags & p.GETATTR_HAS_HANDLE else None
         return handle is not None and handle.is_outdated
 
-    def has_outdated_reader(self, file: OpenFile[FuseNode]) -> bool:
-        """Return True if pages of the file's current content could reach a reader of its earlier content."""
+    def has_outdated_reader(self, file: OpenFile[FuseNode], kernel_id: int) -> bool:
+        """Return True if a reader of the file's earlier content uses the pages of this node ID."""
         return file.was_replaced and any(
-            handle.file is file and handle.is_outdated for handle in self.handles.values()
+            handle.kernel_id == kernel_id and handle.is_outdated for handle in self.handles.values()
         )
+
+    def choose_lookup_id(self, node: FuseNode) -> int:
+        """Return the ID for a lookup that `nodes` has just counted. No outdated reader uses it."""
+        if node.file is not None and self.has_outdated_reader(node.file, node.lookup_id):
+            self.nodes.renumber(node)
+        return node.lookup_id
+
+    def would_mix_versions(self, handle: FuseFileHandle, read_flags: int) -> bool:
+        """Return True if a READ could continue one version of a file with another (invariant 26)."""
+        if read_flags & p.READ_HAS_OWNER:  # it bypasses the page cache
+            return handle.is_outdated
+        return self.has_outdated_reader(handle.file, handle.kernel_id)
 
     def entry(
         self,
@@ -276,7 +286,9 @@ class MountState:
         inode, nanoseconds = resolved.inode, ATTRIBUTE_CACHE_NANOSECONDS
         if node.file is not None:
             inode, nanoseconds = inode if node.file.is_lost else node.file.inode, 0
-        return p.encode_entry(inode, node.id, self.seconds(access), name_seconds, nanoseconds)
+        return p.encode_entry(
+            inode, node.id, self.seconds(access), name_seconds, nanoseconds, self.choose_lookup_id(node)
+        )
 
     async def resolve(self, number: int) -> FuseNode:
         """Return the node with an ID that a predecessor or a file handle may have kept, or raise ESTALE."""
@@ -332,6 +344,8 @@ class MountState:
         """Drop the state of a file that is closed and has nothing left to flush."""
         if file.node.file is file:
             file.node.file = None
+            if file.has_stale_pages:
+                file.node.cached = None
             if not file.node.access.at:  # a snapshot can have a file with the same number
                 self.tree.names.orphans.pop(file.node.ino, None)
                 if (cache := file.save_cache()) is not None:

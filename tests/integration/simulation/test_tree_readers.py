@@ -178,8 +178,9 @@ def test_replaced_file_is_read_again_as_a_whole_or_after_fsync():
         await history.change("write_small")
         await trio.sleep(3)
         assert await read_at(kernel, await open_for_reading(kernel), 0) == history.contents[-1][:4]
-        with raises_stale():  # The kernel may have continued with the other handle's pages.
-            await kernel.close(handle)
+        with raises_stale():
+            await read_at(kernel, handle, 0)
+        await kernel.close(handle)
 
     with_readers(work)
 

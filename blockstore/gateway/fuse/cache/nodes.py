@@ -7,6 +7,9 @@ mistake two versions of a file for the same file.
 A directory of a snapshot has several paths, such as `.snapshots/monday/a` and `a/.snapshots/monday`. The
 kernel allows a directory only one parent and treats a second path as a rename, which would move the processes
 inside it. Such a directory therefore has one node for each `SnapshotRoot` through which it is reached.
+
+The kernel has one size and one page cache for each ID. So a file whose content is replaced while it has
+readers gets a further ID for later lookups (`renumber`). All of its IDs name the same node.
 """
 
 from __future__ import annotations
@@ -55,11 +58,13 @@ class FuseNode:
     __slots__ = (
         "access",
         "cached",
+        "earlier_ids",
         "file",
         "id",
         "ino",
         "is_snapshot_list",
         "is_unlinked_elsewhere",
+        "lookup_id",
         "n_lookups",
         "read_stamp",
         "removed_inode",
@@ -73,7 +78,9 @@ class FuseNode:
         self.id, self.access, self.ino, self.storage_key = number, access, ino, storage_key
         self.is_snapshot_list = is_list  # this is the `.snapshots` of the directory `ino`
         self.via: SnapshotRoot | None = None  # set only for directories below a `.snapshots`
-        self.n_lookups = 0
+        self.lookup_id = number  # the ID that lookups return
+        self.earlier_ids: dict[int, int] | None = None  # the kernel's lookup count for each other ID
+        self.n_lookups = 0  # for all IDs
         self.is_unlinked_elsewhere = False
         self.cached: tuple[int, int] | None = None  # the `content_stamp` of the kernel's cached pages
         self.read_stamp: tuple[int, int] | None = None  # the stamp at the last open for cached reading
@@ -153,18 +160,42 @@ class FuseNodeTable:
             self._next += 1
         return self._numbers[key]
 
+    def renumber(self, node: FuseNode) -> None:
+        """Give a file a new ID, starting with the last counted lookup. Others work until forgotten."""
+        earlier = node.earlier_ids = node.earlier_ids or {}
+        earlier[node.lookup_id] = node.n_lookups - 1 - sum(earlier.values())
+        node.lookup_id, self._next = self._next, self._next + 1
+        self._nodes[node.lookup_id] = node
+
+    def find_first_id(self, number: int) -> int:
+        """Return the ID that a node had before any `renumber`."""
+        node = self._nodes.get(number)
+        return number if node is None else node.id
+
+    def find_kernel_ids(self, number: int) -> tuple[int, ...]:
+        """Return every ID under which the kernel may have cached a node."""
+        node = self._nodes.get(number)
+        return (number,) if node is None else (node.lookup_id, *(node.earlier_ids or ()))
+
     def forget(self, number: int, n_lookups: int) -> None:
         """Subtract `n_lookups` from a node's lookup count and drop the node if unused."""
         node = self._nodes.get(number)
         if node is None or node is self.root:
             return
         node.n_lookups -= n_lookups
+        if node.earlier_ids and number in node.earlier_ids:
+            node.earlier_ids[number] -= n_lookups
+            if node.earlier_ids[number] <= 0:
+                del node.earlier_ids[number]
+                if number != node.id:
+                    del self._nodes[number]
         self.drop_if_unused(node)
 
     def drop_if_unused(self, node: FuseNode) -> None:
         """Remove a non-root node that has no kernel lookups and no open file."""
         if node.n_lookups <= 0 and node.file is None and node is not self.root:
             self._nodes.pop(node.id, None)
+            self._nodes.pop(node.lookup_id, None)
             if node.id >= FIRST_VIRTUAL_ID:
                 self._numbers.pop((node.access.at, node.ino, node.is_snapshot_list, node.via), None)
 

@@ -86,8 +86,8 @@ class OpenFile[NodeT: InodeHandle]:
         """The inode as local processes see it, including buffered changes."""
         self._stored, self._version = inode, version  # last known state at the owner
         self._first_data_number = inode.data
-        self.paged_data_number = inode.data
-        """The data number of the content that the kernel has last read into its page cache."""
+        self.replaced_bytes_max = 0
+        """The size of the largest content that was replaced while the file was open."""
         self._first_span: bytes | None = None  # the first MiB of that version
         self._unfetched_version: FetchedVersion | None = None  # its location, if not fetched yet
         self._first_read: trio.Lock | None = None  # set while the first MiB is left to the first read
@@ -98,6 +98,8 @@ class OpenFile[NodeT: InodeHandle]:
         """Increases whenever the content changes in a way that the kernel has not seen."""
         self.kernel_generation = 0
         """The generation at which the kernel last dropped its pages."""
+        self.has_diverging_pages = False
+        """Whether the file has had a writer and several node IDs, whose pages lack each other's writes."""
         self._truncated_to: int | None = None  # smallest truncation size since the last flush
         self._size: int | None = None  # required size after an explicit truncation
         self._attributes: dict[str, Any] = {}  # attributes set since the last flush
@@ -154,8 +156,8 @@ class OpenFile[NodeT: InodeHandle]:
 
     @property
     def has_stale_pages(self) -> bool:
-        """True if the kernel's pages may lack other clients' changes that this object has seen."""
-        return self.kernel_generation < self.generation
+        """True if the kernel's pages may lack changes that this object has seen."""
+        return self.kernel_generation < self.generation or self.has_diverging_pages
 
     @property
     def data_number(self) -> int:
@@ -237,6 +239,7 @@ class OpenFile[NodeT: InodeHandle]:
         if (inode.writes, inode.mtime) != (self._stored.writes, self._stored.mtime):
             self.generation += 1
         if inode.data != self._stored.data:
+            self.replaced_bytes_max = max(self.replaced_bytes_max, self.inode.size)
             self._first_span = self._unfetched_version = None
         self._stored = inode
 

@@ -84,11 +84,9 @@ class FileHandlers:
         number, start, n_bytes, read_flags, *_ = p.READ_IN.unpack_from(r.body)
         handle = self._state.handles[number]
         assert isinstance(handle, FuseFileHandle)
-        if handle.is_outdated or handle.file.is_lost:
+        if self._state.would_mix_versions(handle, read_flags) or handle.file.is_lost:
             return None
         file, end = handle.file, min(start + n_bytes, handle.file.inode.size)
-        if not read_flags & p.READ_HAS_OWNER:
-            file.paged_data_number = file.data_number
         if end <= SPAN_BYTES and file.inode.size <= SPAN_BYTES:
             return file.read_now(start, n_bytes)
         n_spans = 0 if handle.flags & os.O_DIRECT else handle.reader.read(start, end)
@@ -141,7 +139,7 @@ class FileHandlers:
         handle = self._state.handle(number)
         file = handle.file
         is_idle = file.is_clean and not file.busy.locked() and not self._locks.has_locks(file.node, owner)
-        return b"" if is_idle and not handle.error_code and not handle.is_outdated else None
+        return b"" if is_idle and not handle.error_code else None
 
     def release_now(self, r: FuseRequest) -> bytes | None:
         """Handle RELEASE inline if it needs no I/O, and otherwise return None."""
@@ -197,20 +195,21 @@ class FileHandlers:
             return None
         file = self._open_file(node, *cached)
         file.defer_first_span()
-        return self._finish_open(node, file, flags)
+        return self._finish_open(node, file, flags, r.node)
 
     async def _open(self, r: FuseRequest) -> bytes:
         """Handle OPEN by fetching the file's current version and allocating a handle."""
         flags, _ = p.OPEN_IN.unpack_from(r.body)
         node = self._state.nodes.find(r.node)
-        return await self._open_node(node, await self._choose_flags(r.pid, flags, node.storage_key), r.pid)
+        flags = await self._choose_flags(r.pid, flags, node.storage_key)
+        return await self._open_node(node, flags, r.pid, r.node)
 
     async def _choose_flags(self, pid: int, flags: int, name: bytes) -> int:
         """Return the flags of a new handle, which is synchronous if other machines write with it."""
         is_parallel = not self._state.is_alone and await is_parallel_writer(pid, flags, name)
         return flags | os.O_DSYNC if is_parallel else flags
 
-    async def _open_node(self, node: FuseNode, flags: int, pid: int) -> bytes:
+    async def _open_node(self, node: FuseNode, flags: int, pid: int, kernel_id: int) -> bytes:
         if flags & os.O_ACCMODE != os.O_RDONLY:
             self._state.writable(node.id)
         truncates = bool(flags & os.O_TRUNC and flags & os.O_ACCMODE != os.O_RDONLY)
@@ -235,6 +234,8 @@ class FileHandlers:
                 await truncate(self._state, node, 0, time.time_ns())
             elif not flags & os.O_TRUNC:  # with it, the kernel blocks the writeback that a drop may need
                 await self._state.page_drops.wait(node.id)
+            if self._state.has_outdated_reader(file, kernel_id):
+                refuse(errno.ESTALE)  # the kernel repeats the lookup, which gives this caller its own pages
         except BaseException:
             if file.n_open == 1 and file.is_clean:
                 with suppress(OSError, BlockStoreError):  # a hold that stays expires
@@ -244,7 +245,7 @@ class FileHandlers:
             file.n_open -= 1
         if not self._state.seconds(node.access):
             self._state.invalidate_attributes(node.id)
-        return self._finish_open(node, file, flags)
+        return self._finish_open(node, file, flags, kernel_id)
 
     async def _check_not_removed(self, file: OpenFile[FuseNode]) -> None:
         """Hold a file that was removed while it was being opened, or raise ESTALE if it is too late."""
@@ -287,14 +288,12 @@ class FileHandlers:
             await self._state.cached_lookups.verify(pid, node.ino, node.storage_key)
         return result
 
-    def _finish_open(self, node: FuseNode, file: OpenFile[FuseNode], flags: int) -> bytes:
+    def _finish_open(self, node: FuseNode, file: OpenFile[FuseNode], flags: int, kernel_id: int) -> bytes:
         """Create a handle, choose how the kernel may cache the file, and return the OPEN reply."""
         file.n_open += 1
         mode = 0
         if flags & os.O_APPEND and flags & os.O_ACCMODE != os.O_RDONLY:
             mode = p.OPEN_DIRECT_IO  # the kernel's cached file size may be stale
-        elif self._state.maps_direct_files and self._state.has_outdated_reader(file):
-            mode = p.OPEN_DIRECT_IO
         elif not self._state.lost_writes.is_stale(node) and (
             node.access.at
             or (self._state.is_alone and (self._state.export is None or node.cached is not None))
@@ -308,9 +307,13 @@ class FileHandlers:
         node.cached = content_stamp(file.inode)
         if _is_cached_read(flags):
             node.read_stamp = node.cached
-        handle = FuseFileHandle(node, file, flags)
+        handle = FuseFileHandle(node, file, flags, kernel_id)
+        if node.earlier_ids:
+            file.has_diverging_pages |= handle.is_writable or bool(self._state.find_writers(file))
+            if mode != p.OPEN_KEEP_CACHE:
+                file.generation += 1  # the kernel drops only the pages of this ID
         # The NFS server shares one handle between clients, and keeps it after they have closed the file.
-        if not (handle.is_writable or node.access.at or self._state.export is not None):
+        if not (flags & os.O_WRONLY or node.access.at or self._state.export is not None):
             handle.pin_content()
         return p.OPEN_OUT.pack(self._state.add_handle(handle), mode, 0)
 
@@ -342,7 +345,7 @@ class FileHandlers:
                     return opened
             else:
                 file = self._open_file(node, inode, sequence)
-                return p.encode_entry(inode, node.id, 0) + self._finish_open(node, file, flags)
+                return p.encode_entry(inode, node.id, 0) + self._finish_open(node, file, flags, node.id)
         return refuse(errno.ESTALE)
 
     async def _open_existing(self, r: FuseRequest, name: bytes, flags: int) -> bytes | None:
@@ -357,16 +360,17 @@ class FileHandlers:
         if not _is_surely_permitted(entry.inode, r.uid, r.gid, flags):
             refuse(errno.ESTALE)
         node = nodes.note(access, entry.inode, entry.storage_key)
+        kernel_id = self._state.choose_lookup_id(node)
         try:
             self._state.cached_lookups.forget(r.pid, node.ino)
-            opened = await self._open_node(node, flags, r.pid)
+            opened = await self._open_node(node, flags, r.pid, kernel_id)
         except BaseException as error:
-            nodes.forget(node.id, 1)
+            nodes.forget(kernel_id, 1)
             if isinstance(error, OSError) and error.errno == errno.ESTALE:
                 return None
             raise
         assert node.file is not None
-        return p.encode_entry(node.file.inode, node.id, 0) + opened
+        return p.encode_entry(node.file.inode, node.id, 0, lookup_id=kernel_id) + opened
 
     async def _create_deferred(
         self, r: FuseRequest, name: bytes, mode: int, flags: int, *, may_exist: bool
@@ -427,7 +431,7 @@ class FileHandlers:
         file.deferred_create = be_born
         self._state.incomplete.note_name_used(spot.key)
         self._state.deferred[parent.ino, name] = file
-        return p.encode_entry(inode, node.id, 0) + self._finish_open(node, file, flags)
+        return p.encode_entry(inode, node.id, 0) + self._finish_open(node, file, flags, node.id)
 
     async def _read(self, r: FuseRequest) -> Reply:
         """Handle READ, or fail if another client has replaced or truncated what the kernel expects."""
@@ -435,12 +439,12 @@ class FileHandlers:
         handle = self._state.handle(number)
         await handle.file.recover()
         file, end = handle.file, min(start + n_bytes, handle.file.inode.size)
-        handle.check_content()
+        if self._state.would_mix_versions(handle, read_flags):
+            refuse(errno.ESTALE)
         generation = file.generation
         reply = await self._read_handle(handle, start, n_bytes)
-        handle.check_content()
-        if not read_flags & p.READ_HAS_OWNER:
-            file.paged_data_number = file.data_number
+        if self._state.would_mix_versions(handle, read_flags):
+            refuse(errno.ESTALE)
         if file.inode.size < end and file.generation != generation and not handle.flags & os.O_DIRECT:
             # After the notice of that change, the kernel would pad a short reply and keep its old size.
             refuse(errno.ESTALE)
@@ -541,8 +545,6 @@ class FileHandlers:
                 await self._state.drop_stale_pages(file)
                 await self._state.page_drops.wait(file.node.id)
             handle.restart()
-        if handle.may_have_mixed_versions:
-            refuse(errno.ESTALE)
         if handle.error_code:
             if r.op == FuseOp.FSYNC:
                 self._state.incomplete.note_reported(file.node.ino)

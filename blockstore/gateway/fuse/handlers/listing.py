@@ -240,10 +240,9 @@ class ListingHandlers:
         if parent.access is self._state.access and node.file is not None:
             inode, nanoseconds = node.file.inode, 0
         seconds = self._state.seconds(parent.access)
-        return (
-            p.encode_entry(inode, node.id, seconds, self._state.grant_name(parent, name, inode), nanoseconds)
-            + plain
-        )
+        name_seconds = self._state.grant_name(parent, name, inode)
+        lookup_id = self._state.choose_lookup_id(node)
+        return p.encode_entry(inode, node.id, seconds, name_seconds, nanoseconds, lookup_id) + plain
 
 
 def _virtual_entry(name: bytes, number: int) -> ListedEntry:

@@ -218,7 +218,8 @@ class LockHandlers:
     async def undo(self, r: FuseRequest) -> None:
         """Release the range of a lock request whose caller was killed before it got the reply."""
         handle, owner, start, last, *_, flags, _ = p.LOCK_IN.unpack_from(r.body)
-        holder = FuseLockHolder(r.node | FLOCK_BIT * (flags & p.LOCK_IS_FLOCK), owner)
+        ino = self._state.nodes.find_first_id(r.node)
+        holder = FuseLockHolder(ino | FLOCK_BIT * (flags & p.LOCK_IS_FLOCK), owner)
         await self._end(holder, start, min(last + 1, END_OF_FILE))
         # RELEASE may still be flushing, and must then find the holders of the other locks.
         if handle not in self._state.handles and self._held.keys().isdisjoint(self._handles.get(handle, ())):
@@ -404,8 +405,8 @@ class LockHandlers:
         whose locks that close must not release.
         """
         handle, *_, owner = p.FLUSH_IN.unpack_from(r.body)  # RELEASE has these fields in the same places
-        done = trio.Event()
-        self._closing[done] = {FuseLockHolder(r.node, owner), *self._handles.get(handle, ())}
+        done, ino = trio.Event(), self._state.nodes.find_first_id(r.node)
+        self._closing[done] = {FuseLockHolder(ino, owner), *self._handles.get(handle, ())}
         try:
             return await handler(r)
         finally:
