@@ -33,9 +33,9 @@ from blockstore.trees import file_io, metadata, namespace
 from blockstore.trees.atomic_write import (
     FILE_MODE,
     NewTreeEntry,
-    create_entries,
 )
 from blockstore.trees.batch_read import read_many, read_small_files
+from blockstore.trees.batch_write import create_entries
 from blockstore.trees.check import OnChecked, check_and_repair
 from blockstore.trees.client_state import TreeClientState
 from blockstore.trees.content.versions import upgrade
@@ -53,6 +53,7 @@ from blockstore.trees.namespace import DIRECTORY_MODE
 from blockstore.trees.path_locks import acquire_lock, keep_renewed, release_lock
 from blockstore.trees.removal import OnRemoved, remove_tree
 from blockstore.trees.rollback import OnRestored, roll_back
+from blockstore.trees.walking import TreeWalker
 
 
 @public("blockstore.aio")
@@ -770,14 +771,20 @@ class FileTree(QuotaVolume["FileTree"]):
         cluster_id, _ = await cluster.retry(lambda: cluster.fetch_identity(deadline), deadline)
         return identity_of(cluster_id, self._context.view, self._context.record)
 
+    async def _scan(
+        self, walker: TreeWalker, path: str, *, timeout: TimeLimit = OPERATION_SECONDS
+    ) -> list[TreeEntry]:
+        """List a directory like `scandir`, as a step of a recursive operation."""
+        return await walker.scandir(self._context, path, timeout)
+
     async def _read_files(
-        self, folder: AnyPath, names: Sequence[str], *, timeout: TimeLimit = OPERATION_SECONDS
+        self, entries: Sequence[TreeEntry], *, timeout: TimeLimit = OPERATION_SECONDS
     ) -> list[tuple[TreeEntry, bytes] | None]:
-        """Read small files of one directory. None marks a file that must be read separately."""
-        return await read_small_files(self._context, folder, names, timeout)
+        """Read small files that `_scan` has listed. None marks a file that must be read separately."""
+        return await read_small_files(self._context, entries, timeout)
 
     async def _create_many(
         self, folder: str, names: Sequence[NewTreeEntry], *, timeout: TimeLimit = OPERATION_SECONDS
     ) -> None:
-        """Create many entries in one directory, and raise `FileExistsError` if one exists."""
+        """Create entries below a directory atomically, and raise `FileExistsError` if one exists."""
         await create_entries(self._context, folder, names, timeout)

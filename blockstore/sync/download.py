@@ -18,6 +18,7 @@ import secrets
 import stat
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
 
@@ -25,6 +26,7 @@ from blockstore.client.stable_file import READ_ATTEMPTS_MAX
 from blockstore.devices.sparse_file import copy_from_tree
 from blockstore.errors import BlockStoreError, Corrupt, FileChanged, NotFound
 from blockstore.models.copy_origin import local_version
+from blockstore.models.tree import directory_prefix
 from blockstore.portability import get_xattr, set_xattr
 from blockstore.sync.callbacks import Copied, OnProgress, OnSkipped, raise_on_skipped
 from blockstore.sync.copy_records import CopyRecords
@@ -40,8 +42,9 @@ from blockstore.sync.output_file import stage_output
 from blockstore.sync.overlaps import into_itself_error, is_same_file
 from blockstore.sync.protected import check_target, why_protected
 from blockstore.sync.small_files import SMALL_BYTES_MAX, SmallFileBatch
-from blockstore.sync.tree_comparison import TreeComparison, is_same_version, version_of
+from blockstore.sync.tree_comparison import TreeComparison, fetch_link_target, is_same_version, version_of
 from blockstore.trees.metadata import TreeEntry, list_if_present
+from blockstore.trees.walking import TreeWalker
 
 UNFINISHED_NAME = ".blockstore-unfinished"
 TEMP_NAME = ".blockstore-draft"
@@ -66,7 +69,9 @@ class DownloadSource(Protocol):
 
     def _identify(self) -> str: ...
 
-    def _read_files(self, folder: str, names: Sequence[str]) -> Sequence[tuple[TreeEntry, bytes] | None]: ...
+    def _scan(self, walker: TreeWalker, path: str) -> Sequence[TreeEntry]: ...
+
+    def _read_files(self, entries: Sequence[TreeEntry]) -> Sequence[tuple[TreeEntry, bytes] | None]: ...
 
     def getxattrs(self, path: str, *, follow_symlinks: bool = True) -> Mapping[str, bytes]: ...
 
@@ -108,6 +113,21 @@ def copy_out(
     return Copied(download.n_names, download.n_bytes)
 
 
+@dataclass(slots=True)
+class _DirectoryCopy:
+    """A tree directory that is being copied to the local directory `into`."""
+
+    path: str
+    into: str
+    status: os.stat_result
+    xattrs: Mapping[str, bytes]
+    entries: Sequence[TreeEntry]
+    is_top: bool
+    relies_on_path: bool
+    """Whether something was read by its path, which may have led to another directory."""
+    unlisted: set[int] = field(default_factory=set[int])  # The inode numbers of vanished subdirectories.
+
+
 class _TreeDownload:
     def __init__(
         self,
@@ -133,6 +153,7 @@ class _TreeDownload:
         self._target, self._was_target_empty = target, not target_existed or _is_empty(target)
         self._temp_name = "" if replaces else TEMP_NAME
         self._hard_link_paths: dict[int, str] = {}  # The first copied path of each hard-linked inode.
+        self._walker, self._small = TreeWalker(reads_links=True), SmallFileBatch(tree)
         self.n_names = self.n_bytes = 0
 
     def _advance(self, n_names: int, n_bytes: int) -> None:
@@ -143,7 +164,7 @@ class _TreeDownload:
 
     def fetch_entries(self, path: str) -> Sequence[TreeEntry]:
         """Return the selected entries of a tree directory."""
-        return self._filter.of(self._tree.scandir(path), lambda child: child.is_dir())
+        return self._filter.of(self._tree._scan(self._walker, path), lambda child: child.is_dir())
 
     def fill(
         self,
@@ -155,53 +176,66 @@ class _TreeDownload:
         *,
         is_top: bool = False,
     ) -> None:
-        """Copy the contents and attributes of the tree directory `path` into an existing local directory."""
-        entries = self._skip_conflicts(entries, into)
-        unverified = {entry.stat().st_ino for entry in entries}  # A batch shows which files it has read.
+        """Copy the contents and attributes of the tree directory `path` into an existing local directory.
 
-        def write_small(name: str, result: tuple[TreeEntry, bytes] | None) -> None:
-            if result is not None:
-                unverified.discard(result[0].stat().st_ino)
-            self._write_small(path, into, name, result)
-
-        small = SmallFileBatch(self._tree, path, write_small)
-        unlisted = set[int]()  # The inode numbers of subdirectories.
+        Small files and the attributes wait in a batch, until that is full or the top directory ends.
+        """
+        entries, prefix = self._skip_conflicts(entries, into), directory_prefix(status.st_ino)
+        relies_on_path = bool(entries) and (is_top or not entries[0]._key.startswith(prefix))
+        directory = _DirectoryCopy(path, into, status, xattrs, entries, is_top, relies_on_path)
         for entry in entries:
             child_target = os.path.join(into, entry.name)
             with self._skip_on_error(entry.path):
                 if self._target_existed and (reason := why_protected(child_target)):
                     raise PermissionError(errno.EPERM, f"its target is {reason}", child_target)
                 if entry.is_dir():
-                    if is_same_file(self._tree, entry.stat(), self._target):  # through a mount
-                        if self._was_target_empty:
-                            continue
-                        raise into_itself_error(entry.path)
-                    if (children := list_if_present(self.fetch_entries, entry.path)) is None:
-                        unlisted.add(entry.stat().st_ino)
-                        continue
-                    _make_folder(child_target, self._target_existed, self._replaces)
-                    if into in self._outdated:
-                        self._outdated.add(child_target)
-                    self.fill(entry.path, children, child_target, entry.stat(), entry.xattrs)
-                    self._advance(1, 0)
+                    self._copy_folder(directory, entry, child_target)
                 else:
-                    self._copy(entry, child_target, small)
-        small.finish()
+                    self._copy(directory, entry, child_target)
+        if is_top:
+            self._small.flush()
+            self._finish(directory)
+        else:
+            self._small.add_action(partial(self._finish_subdirectory, directory))
+
+    def _copy_folder(self, parent: _DirectoryCopy, entry: TreeEntry, target: str) -> None:
+        if is_same_file(self._tree, entry.stat(), self._target):  # through a mount
+            if self._was_target_empty:
+                return
+            raise into_itself_error(entry.path)
+        if (children := list_if_present(self.fetch_entries, entry.path)) is None:
+            parent.unlisted.add(entry.inode())
+            return
+        # An empty listing does not show which directory it came from.
+        parent.relies_on_path |= not children and entry._inode.size > 0
+        _make_folder(target, self._target_existed, self._replaces)
+        if parent.into in self._outdated:
+            self._outdated.add(target)
+        self.fill(entry.path, children, target, entry.stat(), entry.xattrs)
+
+    def _finish_subdirectory(self, directory: _DirectoryCopy) -> None:
+        with self._skip_on_error(directory.path):
+            self._finish(directory)
+            self._advance(1, 0)
+
+    def _finish(self, directory: _DirectoryCopy) -> None:
+        """Check a directory whose files have been written, and set its attributes."""
+        path, into, status = directory.path, directory.into, directory.status
         self.records.save(into)
-        if unverified and not self._is_at(path, status):  # The copy may be partial, or mix two directories.
-            error = OSError(
+        if (directory.relies_on_path or directory.unlisted) and not self._is_at(path, status):
+            error = OSError(  # The copy may be partial, or mix two directories.
                 errno.ESTALE, "it was renamed or removed meanwhile and must be copied again", path
             )
-            (raise_on_skipped if is_top else self._on_skipped)(path, error)
-        elif unlisted:
-            self._report_renamed(path, unlisted)
+            (raise_on_skipped if directory.is_top else self._on_skipped)(path, error)
+        elif directory.unlisted:
+            self._report_renamed(path, directory.unlisted)
         if self._target_existed and not self._replaces:
-            _check_no_extra_entries(into, {UNFINISHED_NAME, *(entry.name for entry in entries)})
-        if is_top:  # The top directory is finished last.
+            _check_no_extra_entries(into, {UNFINISHED_NAME, *(entry.name for entry in directory.entries)})
+        if directory.is_top:
             with suppress(FileNotFoundError):
                 os.unlink(os.path.join(into, UNFINISHED_NAME))
         if not (self._replaces and self._filter.is_only_ancestor(path)):
-            set_local_attributes(path, status, xattrs, self._on_skipped, into)
+            set_local_attributes(path, status, directory.xattrs, self._on_skipped, into)
 
     def _skip_conflicts(self, entries: Sequence[TreeEntry], into: str) -> Sequence[TreeEntry]:
         """Report the entries whose local name belongs to another entry, and return the rest."""
@@ -215,6 +249,7 @@ class _TreeDownload:
 
     def _report_renamed(self, path: str, unlisted: Collection[int]) -> None:
         """Report the vanished subdirectories that still exist under another name."""
+        self._walker.expire()
         for entry in list_if_present(self.fetch_entries, path) or ():
             if entry.stat().st_ino in unlisted:
                 self._on_skipped(
@@ -242,7 +277,7 @@ class _TreeDownload:
                 raise
             self._on_skipped(path, error)
 
-    def _copy(self, entry: TreeEntry, target: str, small: SmallFileBatch) -> None:
+    def _copy(self, directory: _DirectoryCopy, entry: TreeEntry, target: str) -> None:
         """Download or hard-link one entry unless it is up to date; small files join a batch."""
         path, status, n_bytes = entry.path, entry.stat(), 0
         first = self._hard_link_paths.get(status.st_ino, target)
@@ -255,7 +290,7 @@ class _TreeDownload:
         ):
             if self._replaces and not _has_attributes(target, status, entry.xattrs):
                 with self._keep_record(first):
-                    download_attributes(self._tree, path, target, status, self._on_skipped)
+                    set_local_attributes(path, status, entry.xattrs, self._on_skipped, target)
         elif first != target:
             with (
                 self._keep_record(first),
@@ -263,9 +298,14 @@ class _TreeDownload:
             ):
                 os.link(first, temp_path, follow_symlinks=False)
         elif stat.S_ISREG(status.st_mode) and status.st_size <= SMALL_BYTES_MAX and status.st_nlink == 1:
-            small.add(entry.name, status.st_size)
+            self._small.add(entry, status.st_size, partial(self._write_small, directory, path, target))
             return
+        elif entry._link_target is not None:
+            with create_atomically(target, self._temp_name, replace=self._replaces) as temp_path:
+                os.symlink(os.fsdecode(entry._link_target), temp_path)
+                set_local_attributes(path, status, entry.xattrs, self._on_skipped, temp_path)
         else:
+            directory.relies_on_path = True
             n_bytes = self._copy_separately(path, target, status, version_of(entry))
         if status.st_nlink > 1:
             self._hard_link_paths[status.st_ino] = first
@@ -273,7 +313,7 @@ class _TreeDownload:
 
     def _is_retargeted(self, entry: TreeEntry, target: str) -> bool:
         """Return True if the entry is a symlink whose local copy points somewhere else."""
-        return stat.S_ISLNK(entry.stat().st_mode) and os.readlink(target) != self._tree.readlink(entry.path)
+        return entry.is_symlink() and os.readlink(target) != fetch_link_target(self._tree, entry)
 
     @contextmanager
     def _keep_record(self, target: str) -> Generator[None]:
@@ -301,12 +341,12 @@ class _TreeDownload:
         return copied.st_size
 
     def _write_small(
-        self, folder: str, target_directory: str, name: str, result: tuple[TreeEntry, bytes] | None
+        self, directory: _DirectoryCopy, path: str, target: str, result: tuple[TreeEntry, bytes] | None
     ) -> None:
         """Write a small file from a batch read, or download it separately if `result` is None."""
-        path, target = f"{folder.rstrip('/')}/{name}", os.path.join(target_directory, name)
         with self._skip_on_error(path):
             if result is None:
+                directory.relies_on_path = True
                 status = self._tree.stat(path, follow_symlinks=False)
                 self._advance(1, self._copy_separately(path, target, status))
                 return

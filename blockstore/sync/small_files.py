@@ -1,4 +1,4 @@
-"""Batched downloads of the small files in a tree directory, hundreds per request."""
+"""Batched downloads of a tree's small files, hundreds per request and from any number of directories."""
 
 from __future__ import annotations
 
@@ -10,47 +10,50 @@ from blockstore.ids import MiB
 from blockstore.trees.metadata import TreeEntry
 
 SMALL_BYTES_MAX = MiB
-BATCH_FILES_MAX = 200
+BATCH_STEPS_MAX = 500
 BATCH_BYTES_MAX = 8 * MiB
+
+WriteFile = Callable[[tuple[TreeEntry, bytes] | None], None]
+"""Receives a file's current entry and content, or None if the file must be copied separately."""
 
 
 class SmallFileSource(Protocol):
-    def _read_files(self, folder: str, names: Sequence[str]) -> Sequence[tuple[TreeEntry, bytes] | None]: ...
+    def _read_files(self, entries: Sequence[TreeEntry]) -> Sequence[tuple[TreeEntry, bytes] | None]: ...
 
 
 class SmallFileBatch:
-    """A batch of small files that are waiting to be downloaded.
+    """The small files that are waiting to be downloaded, and the actions that must follow them."""
 
-    `write` receives each name with its current entry and content, or with None if the file must be copied
-    separately.
-    """
-
-    def __init__(
-        self,
-        tree: SmallFileSource,
-        folder: str,
-        write: Callable[[str, tuple[TreeEntry, bytes] | None], None],
-    ) -> None:
-        self._tree, self._folder, self._write = tree, folder, write
-        self._names: list[str] = []
+    def __init__(self, tree: SmallFileSource) -> None:
+        self._tree = tree
+        self._steps: list[tuple[TreeEntry, WriteFile] | Callable[[], None]] = []
         self._n_bytes = 0
 
-    def add(self, name: str, size: int) -> None:
+    def add(self, entry: TreeEntry, size: int, write: WriteFile) -> None:
         """Queue a file for download, first downloading the batch if it is full."""
-        if len(self._names) == BATCH_FILES_MAX or self._n_bytes + size > BATCH_BYTES_MAX:
-            self.finish()
-        self._names.append(name)
+        if len(self._steps) >= BATCH_STEPS_MAX or self._n_bytes + size > BATCH_BYTES_MAX:
+            self.flush()
+        self._steps.append((entry, write))
         self._n_bytes += size
 
-    def finish(self) -> None:
-        """Read the queued files together and pass each result to the write callback."""
-        names, self._names, self._n_bytes = self._names, [], 0
-        if not names:
-            return
-        results: Sequence[tuple[TreeEntry, bytes] | None]
+    def add_action(self, action: Callable[[], None]) -> None:
+        """Run `action` when all the files that are queued now have been written."""
+        self._steps.append(action)
+        if len(self._steps) == 1 or len(self._steps) >= BATCH_STEPS_MAX:
+            self.flush()
+
+    def flush(self) -> None:
+        """Read the queued files together, and run the steps in their order."""
+        steps, self._steps, self._n_bytes = self._steps, [], 0
+        results = iter(self._read([step[0] for step in steps if isinstance(step, tuple)]))
+        for step in steps:
+            if isinstance(step, tuple):
+                step[1](next(results))
+            else:
+                step()
+
+    def _read(self, entries: Sequence[TreeEntry]) -> Sequence[tuple[TreeEntry, bytes] | None]:
         try:
-            results = self._tree._read_files(self._folder, names)
-        except Corrupt, PermissionError:  # The separate copies identify and report the file.
-            results = [None] * len(names)
-        for name, result in zip(names, results, strict=True):
-            self._write(name, result)
+            return self._tree._read_files(entries) if entries else []
+        except Corrupt:  # The separate copies identify and report the file.
+            return [None] * len(entries)

@@ -22,6 +22,8 @@ class ComparedTree(Protocol):
 
     def read(self, path: str, start: int = 0, length: int = -1) -> bytes: ...
 
+    def readlink(self, path: str) -> str: ...
+
 
 class TreeComparison:
     """Compares the files of one copy, and records those that it has found equal by reading them."""
@@ -73,6 +75,11 @@ class TreeComparison:
                 return False
         self._records.add_equal(local_path, version, version_of(entry))
         return True
+
+
+def fetch_link_target(tree: ComparedTree, entry: TreeEntry) -> str:
+    """Return the target of a listed symbolic link, which its listing may have brought along."""
+    return tree.readlink(entry.path) if entry._link_target is None else os.fsdecode(entry._link_target)
 
 
 def version_of(entry: TreeEntry) -> bytes:

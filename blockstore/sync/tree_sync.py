@@ -32,11 +32,13 @@ from blockstore.sync.protected import (
     why_protected,
 )
 from blockstore.sync.synchronizer import ComparisonResult, SyncChange, SyncPlanner, sync_steps
-from blockstore.sync.tree_comparison import TreeComparison
+from blockstore.sync.tree_comparison import TreeComparison, fetch_link_target
 from blockstore.sync.upload import UploadTarget as TreeToFill
-from blockstore.sync.upload import copy_in, may_be_up_to_date, upload_attributes
+from blockstore.sync.upload import copy_in, upload_attributes
+from blockstore.sync.upload_batch import may_be_up_to_date
 from blockstore.sync.walker import list_directory
 from blockstore.trees.metadata import TreeEntry
+from blockstore.trees.walking import TreeWalker
 
 ListDirectory = Callable[[str], Mapping[str, os.stat_result]]
 """Returns the status of each entry of a directory, whose path is relative to the top directory."""
@@ -191,7 +193,9 @@ class TreeMirror:
         remove: Remove,
         copy: Callable[[], Copied],
         finish: Finish,
+        walker: TreeWalker,
     ) -> None:
+        self._walker = walker  # The planner lists the tree through it.
         self._extraneous, self._target, self._remove = extraneous, target, remove
         self._planner, self._copy, self._finish = planner, copy, finish
         self._copied = Copied(0, 0)
@@ -220,6 +224,7 @@ class TreeMirror:
     def _run_copy(self) -> None:
         """Run the copy and keep its totals, then check again what is extraneous."""
         self._copied = self._copy()
+        self._walker.expire()
         others = self._extraneous.others  # The deletion step holds this list.
         others[:] = self._planner.confirm_extraneous(others)
 
@@ -248,7 +253,8 @@ def plan_mirror_upload(
         NotFound: There is something to delete but nothing to copy.
     """
     check_source(source)
-    listings = partial(_list_upload_source, source), partial(_list_tree, tree, target)
+    walker = TreeWalker()
+    listings = partial(_list_upload_source, source), partial(_list_tree, tree, walker, target)
     planner = TreePlanner(source, *listings, selection, _may_be_uploaded)
     extraneous = planner.find_extraneous()
 
@@ -267,7 +273,7 @@ def plan_mirror_upload(
     def copy() -> Copied:
         return copy_in(tree, source, target, on_progress, on_left_out, selection, replace=True)
 
-    return TreeMirror(planner, extraneous, target, remove, copy, finish)
+    return TreeMirror(planner, extraneous, target, remove, copy, finish, walker)
 
 
 def plan_mirror_download(
@@ -283,7 +289,8 @@ def plan_mirror_download(
     Raises:
         NotFound: There is something to delete but nothing to copy.
     """
-    list_tree = partial(_list_tree, tree, source)
+    walker = TreeWalker()
+    list_tree = partial(_list_tree, tree, walker, source)
     check_target(target)
     spared = find_protected(target)
     protected = {os.path.relpath(path, target) for path in spared}
@@ -331,7 +338,7 @@ def plan_mirror_download(
             tree, source, target, on_progress, on_left_out, selection, replace=True, outdated=outdated
         )
 
-    mirror = TreeMirror(planner, extraneous, target, remove, copy, finish)
+    mirror = TreeMirror(planner, extraneous, target, remove, copy, finish, walker)
     mirror.spared = spared
     return mirror
 
@@ -383,7 +390,9 @@ def list_additions(
     source: str, selection: PathFilter, tree: TreeToRead | None = None
 ) -> Iterator[SyncChange]:
     """Return the entries that a copy of a directory, local or in `tree`, would create in a new target."""
-    list_source = partial(_list_upload_source, source) if tree is None else partial(_list_tree, tree, source)
+    list_source: ListDirectory = partial(_list_upload_source, source)
+    if tree is not None:
+        list_source = partial(_list_tree, tree, TreeWalker(), source)
     planner = TreePlanner(source, list_source, _list_nothing, selection, may_be_equal)
     return (change for change, _ in planner.find_changes())
 
@@ -395,7 +404,7 @@ class _PlannedContents:
         self, tree: TreeToRead | MirrorTarget, root: str, local_root: str, *, is_upload: bool
     ) -> None:
         self._tree, self._root, self._local_root = tree, root, local_root
-        self._records = CopyRecords()
+        self._records, self._walker = CopyRecords(), TreeWalker(reads_links=True)
         self._comparison = TreeComparison(tree, self._records, is_upload=is_upload)
         self._listings: dict[str, Mapping[str, TreeEntry]] = {}  # The current directory and its ancestors.
 
@@ -409,7 +418,7 @@ class _PlannedContents:
         for finished in self._listings.keys() - {"", *with_parents(folder)}:
             del self._listings[finished]
             self._records.save(os.path.join(self._local_root, finished))
-        entries = self._listings[folder] = _list_entries(self._tree, self._root, folder)
+        entries = self._listings[folder] = _list_entries(self._tree, self._walker, self._root, folder)
         return {name: entry.stat() for name, entry in entries.items()}
 
     def is_equal(self, path: str) -> bool:
@@ -418,7 +427,7 @@ class _PlannedContents:
         entry, local_path = self._listings[folder][name], os.path.join(self._local_root, path)
         try:
             if entry.is_symlink():
-                return self._tree.readlink(entry.path) == os.readlink(local_path)
+                return fetch_link_target(self._tree, entry) == os.readlink(local_path)
             return self._comparison.has_same_content(entry, local_path, os.lstat(local_path))
         except BlockStoreError:
             raise
@@ -444,15 +453,19 @@ def _list_upload_source(root: str, folder: str) -> Mapping[str, os.stat_result]:
     return _list_local(root, folder)
 
 
-def _list_tree(tree: TreeToRead | MirrorTarget, root: str, folder: str) -> Mapping[str, os.stat_result]:
+def _list_tree(
+    tree: TreeToRead | MirrorTarget, walker: TreeWalker, root: str, folder: str
+) -> Mapping[str, os.stat_result]:
     """Return the status of each entry in a tree directory, by name."""
-    return {name: entry.stat() for name, entry in _list_entries(tree, root, folder).items()}
+    return {name: entry.stat() for name, entry in _list_entries(tree, walker, root, folder).items()}
 
 
-def _list_entries(tree: TreeToRead | MirrorTarget, root: str, folder: str) -> Mapping[str, TreeEntry]:
+def _list_entries(
+    tree: TreeToRead | MirrorTarget, walker: TreeWalker, root: str, folder: str
+) -> Mapping[str, TreeEntry]:
     """Return the entries of a tree directory; a missing top directory is empty."""
     try:
-        return {entry.name: entry for entry in tree.scandir(_join_tree_path(root, folder))}
+        return {entry.name: entry for entry in tree._scan(walker, _join_tree_path(root, folder))}
     except NotFound:
         raise
     except FileNotFoundError:

@@ -1,9 +1,9 @@
 """Copying local files and directories into a file tree.
 
-Contents, links, modes, owners, times and extended attributes are preserved. The files of a directory are
-created in batches, because a commit with hundreds of entries costs little more than a commit with one. Each
-file appears atomically, so an interrupted copy can be repeated. Each target directory is listed once, and
-files that are already up to date are not read again.
+Contents, links, modes, owners, times and extended attributes are preserved. New entries are created in
+batches, because a commit with hundreds of entries costs little more than a commit with one. Each file appears
+atomically, so an interrupted copy can be repeated. Each target directory is listed once, and files that are
+already up to date are not read again.
 
 A source without POSIX ACLs, such as FAT or macOS, cannot have revoked any, so existing entries keep theirs.
 """
@@ -16,14 +16,14 @@ import stat
 import time
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import cached_property, partial
 from typing import BinaryIO, Protocol
 
 from blockstore.devices.sparse_file import read_stream
 from blockstore.errors import FileChanged
-from blockstore.ids import MiB
 from blockstore.models.tree import XATTR_BYTES_MAX, clamp_time
 from blockstore.models.tree_acls import ACL_NAMES, plan_xattr_copy
-from blockstore.models.tree_rules import DEPTH_MAX, check_xattrs
+from blockstore.models.tree_rules import check_xattrs
 from blockstore.portability import ENOATTR, get_xattr, list_xattrs
 from blockstore.sync.callbacks import Copied, OnProgress, OnSkipped, raise_on_skipped
 from blockstore.sync.change_clock import ChangeClock
@@ -35,25 +35,20 @@ from blockstore.sync.filter_rules import INCLUDE_ALL, PathFilter
 from blockstore.sync.overlaps import into_itself_error, is_same_file
 from blockstore.sync.protected import STORE_IN_USE, StoreNotCopied, check_source, why_protected
 from blockstore.sync.stable_read import copy_stable, read_small
-from blockstore.sync.tree_comparison import TreeComparison, open_regular
+from blockstore.sync.tree_comparison import TreeComparison, fetch_link_target, open_regular
+from blockstore.sync.upload_batch import BatchTarget, UploadBatch, may_be_up_to_date
 from blockstore.sync.walker import list_directory
 from blockstore.trees.atomic_write import AtomicFileWriter, NewTreeEntry
 from blockstore.trees.metadata import TreeEntry
-
-BATCH_FILES_MAX = 300
-BATCH_BYTES_MAX = 8 * MiB
+from blockstore.trees.walking import TreeWalker
 
 FATAL_UPLOAD_ERRNOS = frozenset({errno.EMFILE, errno.ENFILE})
 
 ExistingEntries = Mapping[str, TreeEntry]
 
 
-class UploadTarget(Protocol):
+class UploadTarget(BatchTarget, Protocol):
     """The methods of a blocking `FileTree` that an upload uses."""
-
-    def stat(self, path: str, *, follow_symlinks: bool = True) -> os.stat_result: ...
-
-    def read(self, path: str, start: int = 0, length: int = -1) -> bytes: ...
 
     def exists(self, path: str) -> bool: ...
 
@@ -61,17 +56,15 @@ class UploadTarget(Protocol):
 
     def scandir(self, path: str) -> Sequence[TreeEntry]: ...
 
+    def _scan(self, walker: TreeWalker, path: str) -> Sequence[TreeEntry]: ...
+
     def mkdir(
         self, path: str, mode: int = 0o755, *, parents: bool = False, exist_ok: bool = False
     ) -> None: ...
 
-    def _create_many(self, folder: str, names: Sequence[NewTreeEntry]) -> None: ...
-
     def _whole_file(self) -> AtomicFileWriter: ...
 
     def link(self, source: str, path: str) -> None: ...
-
-    def readlink(self, path: str) -> str: ...
 
     def unlink(self, path: str) -> None: ...
 
@@ -109,12 +102,13 @@ def copy_in(
         FileExistsError: A different entry exists in the target and must not be replaced.
     """
     check_source(source)
-    upload = _TreeUpload(tree, on_progress, on_left_out, EntryFilter(selection, source), replace)
+    upload = _TreeUpload(tree, target, on_progress, on_left_out, EntryFilter(selection, source), replace)
     entries = upload.entries(source)
     keeps_acls = lacks_acl_support(_follow(source)) and tree.exists(target)
     tree.mkdir(target, parents=True, exist_ok=True)
     with upload.records:
-        upload.fill(source, entries, target.rstrip("/"), upload.open_target(target))
+        upload.fill(source, entries, target.rstrip("/"), upload.open_target())
+        upload.batch.flush()
     if not upload.entry_filter.is_only_ancestor(source):
         upload_attributes(tree, source, target, on_left_out, keeps_acls=keeps_acls)
     upload.entry_filter.report_missing(on_left_out)
@@ -125,6 +119,7 @@ class _TreeUpload:
     def __init__(
         self,
         tree: UploadTarget,
+        target: str,
         on_progress: OnProgress,
         on_left_out: OnSkipped,
         entry_filter: EntryFilter,
@@ -137,9 +132,9 @@ class _TreeUpload:
         # The first copied path of each hard-linked inode.
         self._hard_link_paths: dict[tuple[int, int], str] = {}
         self.n_names = self.n_bytes = 0
-        self._n_equal = 0  # Entries that already existed in the target.
-        self._target_status: os.stat_result | None = None
-        self._was_target_empty = True
+        self._walker = TreeWalker(reads_links=True)
+        self.batch = UploadBatch(tree, target.rstrip("/"), self._advance, self._skip_on_error)
+        self._target, self._was_target_empty = target, True
 
     def _advance(self, n_names: int, n_bytes: int) -> None:
         """Add to the totals of names and bytes, and report the progress."""
@@ -149,11 +144,16 @@ class _TreeUpload:
 
     def list(self, folder: str) -> ExistingEntries:
         """Return the existing entries of a tree directory, by name."""
-        return {entry.name: entry for entry in self._tree.scandir(folder)}
+        return {entry.name: entry for entry in self._tree._scan(self._walker, folder)}
 
-    def open_target(self, target: str) -> ExistingEntries:
-        """Return the top directory's entries, and remember it, because a mount can show it in the source."""
-        self._target_status, existing = self._tree.stat(target), self.list(target)
+    @cached_property
+    def _target_status(self) -> os.stat_result:
+        """The status of the top directory, which a mount can show in the source."""
+        return self._tree.stat(self._target)
+
+    def open_target(self) -> ExistingEntries:
+        """Return the top directory's entries."""
+        existing = self.list(self._target)
         self._was_target_empty = not existing
         return existing
 
@@ -163,38 +163,60 @@ class _TreeUpload:
 
     def fill(
         self, source: str, entries: Sequence[os.DirEntry[str]], target: str, existing: ExistingEntries
-    ) -> None:
-        """Copy `entries` into the tree directory `target`, which is "" for the root."""
+    ) -> bool:
+        """Copy or queue `entries` for the tree directory `target`, which is "" for the root.
+
+        Returns:
+            True if the directory already had all of them, so that its mtime stays.
+        """
         folders: list[os.DirEntry[str]] = []
-        batch = _EntryBatch(self._tree, target or "/", self._advance)
+        n_kept = 0
         for entry in entries:
             with self._skip_on_error(entry.path):
                 if entry.is_dir(follow_symlinks=False):
                     folders.append(entry)
                 else:
-                    self._copy(entry, f"{target}/{entry.name}", existing, batch)
-        batch.flush()
+                    n_kept += self._copy(entry, f"{target}/{entry.name}", existing.get(entry.name))
         self.records.save(source)
         for entry in folders:
+            previous = existing.get(entry.name)
+            n_kept += previous is not None and previous.is_dir()
             if why_protected(entry.path) == STORE_IN_USE:
                 self._on_skipped(entry.path, StoreNotCopied(entry.path))
-                continue
-            if self._target_status and is_same_file(self._tree, self._target_status, entry.path):
+            elif is_same_file(self._tree, self._target_status, entry.path):
                 if not self._was_target_empty:
                     self._on_skipped(entry.path, into_itself_error(entry.path))
-                continue
-            with self._skip_on_error(entry.path):
-                children, path = self.entries(entry.path), f"{target}/{entry.name}"
-                previous, n_before = existing.get(entry.name), self.n_names - self._n_equal
-                self.fill(entry.path, children, path, self._open_folder(path, previous))
-                is_same = previous is not None and n_before == self.n_names - self._n_equal
-                if previous is None or not is_same or not _has_attributes(previous, entry.path):
-                    existed = previous is not None and previous.is_dir()
-                    upload_attributes(self._tree, entry.path, path, self._on_skipped, keeps_acls=existed)
-                else:
-                    _report_macos_acl(entry.path, self._on_skipped)
-                self._n_equal += previous is not None
-                self._advance(1, 0)
+            elif not self.batch.is_omitted(source):
+                with self._skip_on_error(entry.path):
+                    self._copy_folder(entry.path, f"{target}/{entry.name}", previous)
+        return n_kept == len(entries)
+
+    def _copy_folder(self, source: str, path: str, previous: TreeEntry | None) -> None:
+        """Copy a local directory with its contents and attributes, and create it if necessary."""
+        children = self.entries(source)
+        if previous is not None and self._replaces and not previous.is_dir():
+            self._tree.unlink(path)
+            previous = None
+        if previous is None:
+            self.batch.add_directory(source, path)
+            self.fill(source, children, path, {})
+        else:
+            try:
+                existing = self.list(path)
+            except NotADirectoryError:
+                raise exists_error(path) from None
+            is_same = self.fill(source, children, path, existing)
+            self._advance(1, 0)
+            if is_same and _has_attributes(previous, source):
+                _report_macos_acl(source, self._on_skipped)
+                return
+        existed = previous is not None and previous.is_dir()
+        self.batch.finish_directory(
+            source,
+            path,
+            lambda: _build_entry(source, source, os.stat(source), b"", self._on_skipped),
+            partial(upload_attributes, self._tree, source, path, self._on_skipped, keeps_acls=existed),
+        )
 
     @contextmanager
     def _skip_on_error(self, path: str) -> Generator[None]:
@@ -202,51 +224,30 @@ class _TreeUpload:
         try:
             yield
         except FileNotFoundError:
-            if os.path.lexists(path):
+            if os.path.lexists(path) and not self.batch.is_omitted(path):
                 raise
         except (FileChanged, OSError) as error:
             if not is_per_file_error(error, FATAL_UPLOAD_ERRNOS):
                 raise
             self._on_skipped(path, error)
 
-    def _open_folder(self, path: str, existing: TreeEntry | None) -> ExistingEntries:
-        """Create the tree directory if necessary, and return its entries."""
-        if existing is not None and self._replaces and not existing.is_dir():
-            self._tree.unlink(path)
-            existing = None
-        if existing is None:
-            try:
-                self._tree.mkdir(path)
-            except FileExistsError:  # Another client created it first.
-                pass
-            except OSError as error:
-                if error.errno == errno.ENAMETOOLONG:
-                    error.strerror = f"a file tree supports at most {DEPTH_MAX} levels of nested directories"
-                raise
-            else:
-                return {}
-        try:
-            return self.list(path)
-        except NotADirectoryError:
-            raise exists_error(path) from None
-
-    def _copy(
-        self, entry: os.DirEntry[str], path: str, existing: ExistingEntries, batch: _EntryBatch
-    ) -> None:
-        """Upload, replace or hard-link one entry as needed; new small entries join the batch."""
-        status = entry.stat(follow_symlinks=False)
-        identity, previous = (status.st_dev, status.st_ino), existing.get(entry.name)
-        first = self._hard_link_paths.get(identity)
+    def _copy(self, entry: os.DirEntry[str], path: str, previous: TreeEntry | None) -> bool:
+        """Upload, replace or hard-link one entry, or queue a new small one. Return True if it is current."""
+        status, batch, is_current = entry.stat(follow_symlinks=False), self.batch, False
+        identity = status.st_dev, status.st_ino
+        if (first := self._hard_link_paths.get(identity)) is not None:
+            batch.flush()
         if previous is not None:
-            if not self._is_current(previous, entry.path, status, first) or self._is_retargeted(entry, path):
-                batch.flush()
+            is_current = self._is_current(previous, entry.path, status, first)
+            is_current = is_current and not self._is_retargeted(entry, previous)
+            if not is_current:
                 if not self._replaces:
+                    batch.flush()
                     raise exists_error(path)
                 is_same_type = stat.S_IFMT(previous.stat().st_mode) == stat.S_IFMT(status.st_mode)
                 acls = _read_kept_acls(entry.path, previous.xattrs) if is_same_type else {}
                 self._replace(entry, path, status, first, acls)
             else:
-                self._n_equal += 1
                 _report_macos_acl(entry.path, self._on_skipped)
                 if self._replaces:
                     self._update_attributes(entry, path, status, previous)
@@ -254,7 +255,6 @@ class _TreeUpload:
                     self._report_missing_xattrs(entry.path, previous)
             self._advance(1, status.st_size if stat.S_ISREG(status.st_mode) else 0)
         elif first is not None:
-            batch.flush()
             self._tree.link(first, path)
             self._advance(1, 0)
         elif stat.S_ISREG(status.st_mode):
@@ -266,11 +266,12 @@ class _TreeUpload:
                     self._advance(1, self._copy_file(file, path))
                 else:
                     new = _build_entry(file.fileno(), entry.path, *content, self._on_skipped)
-                    batch.add(new._replace(origin=origin))
+                    batch.add(entry.path, path, new._replace(origin=origin))
         else:
-            batch.add(self._build_special_entry(entry, status))
+            batch.add(entry.path, path, self._build_special_entry(entry, status))
         if status.st_nlink > 1:
             self._hard_link_paths[identity] = path
+        return is_current
 
     def _copy_file(self, file: BinaryIO, path: str, acls: Mapping[str, bytes] = {}) -> int:
         return copy_file(
@@ -342,9 +343,9 @@ class _TreeUpload:
         data = os.fsencode(os.readlink(entry.path)) if entry.is_symlink() else b""
         return _build_entry(entry.path, entry.path, status, data, self._on_skipped)
 
-    def _is_retargeted(self, entry: os.DirEntry[str], path: str) -> bool:
+    def _is_retargeted(self, entry: os.DirEntry[str], existing: TreeEntry) -> bool:
         """Return True if the entry is a symlink whose copy in the tree points somewhere else."""
-        return entry.is_symlink() and os.readlink(entry.path) != self._tree.readlink(path)
+        return entry.is_symlink() and os.readlink(entry.path) != fetch_link_target(self._tree, existing)
 
     def _is_current(
         self, existing: TreeEntry, source: str, status: os.stat_result, first: str | None
@@ -358,49 +359,6 @@ class _TreeUpload:
         if not may_be_up_to_date(existing.stat(), status.st_mode, status.st_size, status.st_mtime_ns):
             return False
         return self._comparison.has_same_content(existing, source, status)
-
-
-class _EntryBatch:
-    """A batch of entries that are waiting to be created in one directory."""
-
-    def __init__(self, tree: UploadTarget, folder: str, on_created: OnProgress) -> None:
-        self._tree, self._folder, self._on_created = tree, folder, on_created
-        self._waiting: list[NewTreeEntry] = []
-        self._n_bytes = 0
-
-    def add(self, entry: NewTreeEntry) -> None:
-        """Queue an entry for creation, first flushing the batch if it is full."""
-        if len(self._waiting) == BATCH_FILES_MAX or self._n_bytes + len(entry.data) > BATCH_BYTES_MAX:
-            self.flush()
-        self._waiting.append(entry)
-        self._n_bytes += len(entry.data)
-
-    def flush(self) -> None:
-        """Create the queued entries in the tree and report them."""
-        if self._waiting:
-            try:
-                self._tree._create_many(self._folder, self._waiting)
-            except FileExistsError:
-                self._create_missing()
-            self._on_created(len(self._waiting), self._n_bytes)
-            self._waiting, self._n_bytes = [], 0
-
-    def _create_missing(self) -> None:
-        """Create only the missing entries, because another client is copying the same files."""
-        existing = {entry.name: entry for entry in self._tree.scandir(self._folder)}
-        missing = [
-            new
-            for new in self._waiting
-            if new.name not in existing or not self._is_equal(existing[new.name], new)
-        ]
-        self._tree._create_many(self._folder, missing)
-
-    def _is_equal(self, existing: TreeEntry, new: NewTreeEntry) -> bool:
-        if not may_be_up_to_date(existing.stat(), new.mode, len(new.data), new.mtime):
-            return False
-        if existing.is_symlink():
-            return os.fsencode(self._tree.readlink(existing.path)) == new.data
-        return not existing.is_file() or self._tree.read(existing.path) == new.data
 
 
 def copy_file(
@@ -516,15 +474,6 @@ def _can_store(xattrs: Mapping[str, bytes], path: str, on_left_out: OnSkipped) -
         )
         return False
     return True
-
-
-def may_be_up_to_date(existing: os.stat_result, mode: int, size: int, mtime: int) -> bool:
-    """Return True if a tree file has the given type, size and modification time."""
-    kind = stat.S_IFMT(mode)
-    has_size = kind in (stat.S_IFREG, stat.S_IFLNK)
-    return (stat.S_IFMT(existing.st_mode), existing.st_mtime_ns) == (kind, clamp_time(mtime)) and (
-        existing.st_size == size or not has_size
-    )
 
 
 def _has_attributes(existing: TreeEntry, source: str) -> bool:

@@ -7,27 +7,24 @@ before the commit leaves only this staged data, which `check` finds.
 from __future__ import annotations
 
 import errno
-import os
 import stat
 import time
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from types import TracebackType
 from typing import Any, NamedTuple, Self
 
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.messages import ABSENT
-from blockstore.config import BATCH_BYTES_MAX, OPERATION_SECONDS
+from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, NoSpace
 from blockstore.models import tree_rules as rules
 from blockstore.models.copy_origin import origin_mark
-from blockstore.models.tree import SPAN_BYTES, Inode, entry_key
-from blockstore.models.tree_rules import SEARCH, WRITE, TreeTransaction, check_access, refuse
+from blockstore.models.tree import SPAN_BYTES, Inode
+from blockstore.models.tree_rules import WRITE, TreeTransaction, check_access, refuse
 from blockstore.trees.context import (
     TreeContext,
     allocate_number,
     apply_change,
-    resolve_existing,
     resolve_path,
 )
 from blockstore.trees.storage import check_size, drop_spans, write_spans
@@ -39,7 +36,7 @@ UNDO_SECONDS = 3.0
 class NewTreeEntry(NamedTuple):
     """A directory entry to create, with its attributes."""
 
-    name: str
+    name: str  # A relative path in a batch.
     mode: int  # Includes the file type.
     uid: int
     gid: int
@@ -49,6 +46,7 @@ class NewTreeEntry(NamedTuple):
     device: int
     data: bytes  # The content of a file of up to 1 MiB, or the target of a symbolic link.
     origin: bytes = b""  # The version of the local file from which a regular file is copied.
+    inherits: bool = False  # Take the owner, times and ACLs from the user, the clock and the directory.
 
 
 class StagedContent(NamedTuple):
@@ -89,14 +87,14 @@ async def commit_file(
             inode = rules.new_inode(spot, tree.who, number, stat.S_IFREG | FILE_MODE, now)
             inode = inode._replace(size=content.size)
         if existing is None or exclusive:
-            return rules.create(spot, tree.who, _with_origin(inode, new), content.first, now)
+            return rules.create(spot, tree.who, with_origin(inode, new), content.first, now)
         if existing.is_directory:
             refuse(errno.EISDIR, path)
         check_access(existing, tree.who, WRITE, path)
         change = TreeTransaction()
         change.rely_on(spot)
         inode = inode._replace(ino=existing.ino, links=existing.links, writes=existing.writes + 1)
-        change.put(spot.inode_key, _with_origin(inode, new), content.first, spot.version)
+        change.put(spot.inode_key, with_origin(inode, new), content.first, spot.version)
         if existing.has_parts:
             change.orphans.append(existing)
         return change
@@ -109,7 +107,8 @@ async def commit_file(
         raise
 
 
-def _with_origin(inode: Inode, new: NewTreeEntry | None) -> Inode:
+def with_origin(inode: Inode, new: NewTreeEntry | None) -> Inode:
+    """Return the inode with the mark of the local version from which it is copied, if there is one."""
     return inode._replace(parent=origin_mark(new.origin, inode)) if new and new.origin else inode
 
 
@@ -128,43 +127,6 @@ async def drop_staged_data(tree: TreeContext, number: int, timeout: TimeLimit) -
     """Delete the data that was staged under `number`, unless `number` is 0."""
     if number:
         await drop_spans(tree.session, [Inode(number, 0, data=number)], timeout)
-
-
-async def create_entries(
-    tree: TreeContext, folder: str, names: Sequence[NewTreeEntry], timeout: TimeLimit
-) -> None:
-    """Create files, symbolic links and special files in one directory, a few hundred per change."""
-    for batch in split_into_batches(names):
-        numbers = [await allocate_number(tree, timeout) for _ in batch]
-
-        async def judge(
-            batch: Sequence[NewTreeEntry] = batch, numbers: list[int] = numbers
-        ) -> TreeTransaction:
-            spot = (await resolve_existing(tree, folder, timeout))[0].spot
-            directory = spot.inode
-            assert directory is not None
-            if not directory.is_directory:
-                refuse(errno.ENOTDIR, folder)
-            check_access(directory, tree.who, WRITE | SEARCH, folder)
-            keys = [entry_key(directory.ino, os.fsencode(new.name)) for new in batch]
-            existing = await tree.session.look_up_many(keys, [(0, 0)] * len(keys), 0, timeout, 250)
-            for new, result in zip(batch, existing, strict=True):
-                if result is not None:
-                    refuse(errno.EEXIST, f"{folder.rstrip('/')}/{new.name}")
-            change, now = TreeTransaction(), time.time_ns()
-            change.rely_on(spot)
-            if spot.name:
-                change.conditions[spot.key] = spot.entry
-            for key, new, number in zip(keys, batch, numbers, strict=True):
-                inode = Inode(
-                    number, new.mode, new.uid, new.gid, len(new.data), 1, new.mtime, now, new.atime, 0,
-                    number, new.device, new.xattrs,
-                )  # fmt: skip
-                change.put(key, _with_origin(inode, new), new.data, ABSENT)
-            change.touch(directory.ino, now, len(batch))
-            return change
-
-        await apply_change(tree, judge, timeout)
 
 
 def is_refusal(error: OSError) -> bool:
@@ -221,16 +183,3 @@ class AtomicFileWriter:
     ) -> None:
         with suppress(BlockStoreError):  # Leftover data uses space until the tree is repaired.
             self.discard()
-
-
-def split_into_batches(names: Sequence[NewTreeEntry]) -> Iterator[Sequence[NewTreeEntry]]:
-    """Split `names` into batches that each fit in one change."""
-    start = n_bytes = 0
-    for index, new in enumerate(names):
-        cost = 300 + len(new.name) * 4 + sum(len(key) + len(value) for key, value in new.xattrs.items())
-        if index > start and n_bytes + cost > BATCH_BYTES_MAX // 4:
-            yield names[start:index]
-            start, n_bytes = index, 0
-        n_bytes += cost
-    if names:
-        yield names[start:]

@@ -6,7 +6,6 @@ symbolic links, large files and hard-linked files are read individually.
 
 from __future__ import annotations
 
-import os
 import stat
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -14,9 +13,9 @@ from contextlib import suppress
 from blockstore.client.reads.batch_read import FetchedVersion
 from blockstore.client.timeouts import TimeLimit
 from blockstore.errors import PreconditionFailed
-from blockstore.models.tree import SPAN_BYTES, AnyPath, Inode, decode_inode, entry_key, path_text
-from blockstore.models.tree_rules import READ, SEARCH, check_access
-from blockstore.trees.context import TreeContext, resolve_existing, walk_path
+from blockstore.models.tree import SPAN_BYTES, Inode, decode_inode
+from blockstore.models.tree_rules import READ, check_access
+from blockstore.trees.context import TreeContext, walk_path
 from blockstore.trees.file_io import read_path
 from blockstore.trees.metadata import TreeEntry
 from blockstore.trees.path_cache import CachedPath, find_cached_path
@@ -64,47 +63,32 @@ async def _read_batch(tree: TreeContext, paths: Sequence[str], timeout: TimeLimi
 
 
 async def read_small_files(
-    tree: TreeContext, folder: AnyPath, names: Sequence[str], timeout: TimeLimit
+    tree: TreeContext, entries: Sequence[TreeEntry], timeout: TimeLimit
 ) -> list[tuple[TreeEntry, bytes] | None]:
-    """Read small files of one directory, each together with its attributes.
+    """Read the small files that a `TreeWalker` has listed, each atomically with its attributes.
 
-    The result is None for a file that is missing, large or hard-linked. The caller reads those separately.
+    A file is found even if its directory has been renamed. The result is None for one that is missing, large,
+    hard-linked or unreadable for the user. The caller reads those separately.
     """
-    folder = path_text(folder)
-    directory = (await resolve_existing(tree, folder, timeout))[1]
-    check_access(directory, tree.who, SEARCH, folder)
-    files = await _read_names(tree, directory.ino, names, timeout)
-    for file in files:
-        if file is not None:
-            check_access(file[0], tree.who, READ, folder)
-    return [
-        None if file is None else (TreeEntry(folder, name, file[0]), file[1])
-        for name, file in zip(names, files, strict=True)
-    ]
-
-
-async def _read_names(
-    tree: TreeContext, folder: int, names: Sequence[str], timeout: TimeLimit
-) -> list[tuple[Inode, bytes] | None]:
-    """Read small files of one directory, each one atomically.
-
-    The result is None for a file that is missing or must be read separately.
-    """
-    files: list[tuple[Inode, bytes] | None] = [None] * len(names)
-    keys = [entry_key(folder, os.fsencode(name)) for name in names]
+    files: list[tuple[TreeEntry, bytes] | None] = [None] * len(entries)
+    indexes = [index for index, entry in enumerate(entries) if entry._key]
+    keys = [entries[index]._key for index in indexes]
     results = await tree.session.look_up_many(
         keys, [(0, SPAN_BYTES)] * len(keys), tree.at, timeout, FILES_PER_REQUEST, want_meta=True
     )
     small: list[tuple[int, Inode, FetchedVersion]] = []
-    for index, looked in enumerate(results):
+    for index, looked in zip(indexes, results, strict=True):
         if looked is not None:
-            inode = decode_inode(looked.meta, names[index])
+            inode = decode_inode(looked.meta, entries[index].path)
             if stat.S_ISREG(inode.mode) and not inode.is_elsewhere and not inode.has_parts:
-                small.append((index, inode, looked))
+                with suppress(PermissionError):
+                    check_access(inode, tree.who, READ, entries[index].path)
+                    small.append((index, inode, looked))
     with suppress(PreconditionFailed):  # One of the files changed during the read.
         values = await fetch_values(tree.session, [looked for _, _, looked in small], tree.at, timeout)
         for (index, inode, _), value in zip(small, values, strict=True):
-            files[index] = inode, value.ljust(inode.size, b"\0")
+            folder, _, name = entries[index].path.rpartition("/")
+            files[index] = TreeEntry(folder, name, inode), value.ljust(inode.size, b"\0")
     return files
 
 

@@ -1,4 +1,4 @@
-"""Copying a file or directory within a tree by reference, with hundreds of files per request.
+"""Copying a file or directory within a tree by reference, with many files and directories per commit.
 
 The copy is built under a hidden name next to the target, and appears with a final rename. Each file is copied
 from one version: its commit is conditional on that version, and is repeated if the file has changed.
@@ -17,19 +17,19 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.messages import ABSENT, KeyMutation, ListKeys
+from blockstore.codec.messages import ListKeys
+from blockstore.config import BATCH_BYTES_MAX
 from blockstore.errors import BlockStoreError, FileChanged
 from blockstore.models.tree import (
     Inode,
     decode_inode,
-    directory_prefix,
     encode_inode,
-    entry_key,
-    inode_key,
     span_prefix,
 )
 from blockstore.models.tree_acls import ACL_NAMES
+from blockstore.models.tree_batch import TreeBatch
 from blockstore.models.tree_rules import (
+    DEPTH_MAX,
     READ,
     SEARCH,
     SUPERUSER,
@@ -41,24 +41,32 @@ from blockstore.models.tree_rules import (
     refuse,
 )
 from blockstore.trees.context import TreeContext, allocate_number, apply_change, resolve_path
-from blockstore.trees.dir_leases import commit_with_recall, reveal_deferred_files
+from blockstore.trees.dir_leases import commit_with_recall
 from blockstore.trees.metadata import set_attributes
 from blockstore.trees.namespace import make_hard_link, rename
 from blockstore.trees.removal import remove_path
 from blockstore.trees.storage import copy_parts, drop_spans, is_stored_at, run_unless_conflict
+from blockstore.trees.walking import DirectoryPage, TreeWalker, WalkedDirectory
 
-ENTRIES_PER_REQUEST = 200
+ENTRIES_PER_COMMIT = 180
+"""Each live file needs one of a commit's 256 conditions, and so does each directory on the current path."""
 ATTEMPTS_MAX = 3
 HIDDEN_PREFIX = ".copying-"
 CLEANUP_SECONDS = 60.0
 
 
-class SourceFile(NamedTuple):
+class CopiedEntry(NamedTuple):
     path: str
+    folder: int  # of the copy
     name: bytes  # of the copy
     inode: Inode
     storage_key: bytes
     sequence: int
+    number: int = 0  # of a directory's copy, which its entries need before it is committed
+
+
+def _moved_error(path: str) -> OSError:
+    return OSError(errno.ESTALE, "it was renamed or removed meanwhile and must be copied again", path)
 
 
 def inode_for_user(inode: Inode, user: PosixUser) -> Inode:
@@ -89,6 +97,10 @@ class TreeCopy:
         self._live = replace(live, who=SUPERUSER, waits_for_mounts=False)  # for what is below the hidden name
         self._on_progress, self._on_skipped, self._timeout = on_progress, on_skipped, timeout
         self._hard_link_paths: dict[int, str] = {}
+        self._walker = TreeWalker(reveals_deferred_files=True)
+        self._queued: list[CopiedEntry] = []
+        self._n_xattr_bytes = 0
+        self._listed: list[WalkedDirectory] = []  # Directories whose last entries are queued.
         self.n_names = self.n_bytes = 0
 
     async def copy(self, path: str, target: str) -> None:
@@ -108,11 +120,12 @@ class TreeCopy:
         hidden = posixpath.join(posixpath.dirname(target.rstrip("/")), name)
         try:
             if spot.inode.is_directory:
-                await self._copy_directory(spot.inode, path, hidden)
-                await self._check_still_at(path, spot.inode)
+                await self._copy_top(WalkedDirectory.of(path, spot), hidden, len(place.directories) + 1)
             else:
-                file = SourceFile(path, name.encode(), spot.inode, spot.inode_key, spot.version)
-                await self._copy_file(place.directory.ino, file)
+                folder = place.directory.ino
+                await self._copy_file(
+                    CopiedEntry(path, folder, name.encode(), spot.inode, spot.inode_key, spot.version)
+                )
             await rename(live, hidden, target.rstrip("/"), timeout, replace=False)
         except BaseException:
             with live.session.cluster.caller.shield(CLEANUP_SECONDS), suppress(OSError, BlockStoreError):
@@ -125,144 +138,170 @@ class TreeCopy:
         elif self._writer.who.uid and (stat.S_ISCHR(inode.mode) or stat.S_ISBLK(inode.mode)):
             refuse(errno.EPERM, path)
 
-    async def _check_still_at(self, path: str, directory: Inode) -> None:
-        """Raise ESTALE if a live directory has left its path, because its copy may then be partial."""
-        if self._source.at:
-            return
-        with suppress(FileNotFoundError, NotADirectoryError):
-            current = (await resolve_path(self._live, path, self._timeout)).inode
-            if current is not None and current.ino == directory.ino:
-                return
-        raise OSError(errno.ESTALE, "it was renamed or removed meanwhile and must be copied again", path)
-
-    async def _copy_directory(self, inode: Inode, path: str, target: str) -> None:
+    async def _copy_top(self, directory: WalkedDirectory, target: str, depth: int) -> None:
+        """Copy a directory to `target`, which is `depth` levels deep. That of the root is 1."""
         live, timeout = self._live, self._timeout
         number = await allocate_number(live, timeout)
 
         async def judge() -> TreeTransaction:
             spot, now = await resolve_path(live, target, timeout, follow=False), time.time_ns()
-            new = inode._replace(ino=number, data=number, size=0, writes=0, ctime=now)
+            new = directory.inode._replace(ino=number, data=number, size=0, writes=0, ctime=now)
             return make_directory(spot, SUPERUSER, inode_for_user(new, self._writer.who), now)
 
         await apply_change(live, judge, timeout)
-        if not self._source.at:
-            await reveal_deferred_files(live.session, live.view.volume, inode, timeout)
-        prefix, start = directory_prefix(inode.ino), b""
-        while True:
-            request = ListKeys(prefix, at=self._source.at, start=start, limit=ENTRIES_PER_REQUEST)
-            page = await live.session.fetch_page(request, timeout)
-            entries = [
-                SourceFile(
-                    posixpath.join(path, os.fsdecode(name := entry.key[len(prefix) :])),
-                    name, decode_inode(entry.meta, "a directory entry"), entry.key, entry.sequence,
+        page = await self._walker.fetch_page(self._source, directory, timeout)
+        is_complete = page is not None and await self._copy_entries(page, number, target, depth)
+        await self._flush()
+        if not is_complete or await self._fetch_moved(directory.chain):
+            raise _moved_error(directory.path)
+
+    async def _copy_directory(
+        self, source: CopiedEntry, directory: WalkedDirectory, target: str, depth: int
+    ) -> None:
+        """Queue a subdirectory and its contents, or report that it has left its path."""
+        if depth > DEPTH_MAX + 1:
+            refuse(errno.ENAMETOOLONG, target)
+        if (page := await self._walker.fetch_page(self._source, directory, self._timeout)) is not None:
+            number = await allocate_number(self._live, self._timeout)
+            await self._queue(source._replace(number=number))
+            if await self._copy_entries(page, number, target, depth):
+                self._listed.append(directory)
+                return
+        self._on_skipped(directory.path, _moved_error(directory.path))
+
+    async def _copy_entries(self, first_page: DirectoryPage, folder: int, target: str, depth: int) -> bool:
+        """Copy or queue the entries of a directory. Return False if it has left its path meanwhile."""
+        page: DirectoryPage | None = first_page
+        directory, has_new_mtime = first_page.directory, False
+        while page is not None:
+            for entry in page.entries:
+                if not entry.version:  # It has been deleted.
+                    continue
+                source = CopiedEntry(
+                    directory.join(entry), folder, entry.name, entry.inode, entry.storage_key, entry.version
                 )
-                for entry in page.entries
-            ]  # fmt: skip
-            await self._copy_page(await self._resolve(entries), number, target)
-            if not page.more:
-                break
-            start = page.next
-        await set_attributes(live, target, timeout, ns=(inode.atime, inode.mtime))
-
-    async def _resolve(self, entries: Sequence[SourceFile]) -> list[SourceFile]:
-        """Fetch the inodes of directories and hard links, and omit those that have been deleted."""
-        elsewhere = [entry for entry in entries if entry.inode.is_elsewhere]
-        current = await self._fetch(
-            [entry._replace(storage_key=inode_key(entry.inode.ino)) for entry in elsewhere]
-        )
-        return [entry for entry in entries if not entry.inode.is_elsewhere] + current
-
-    async def _fetch(self, files: Sequence[SourceFile]) -> list[SourceFile]:
-        """Return the current versions of the files that are still at their keys."""
-        keys = [file.storage_key for file in files]
-        results = await self._live.session.look_up_many(
-            keys, [(0, 0)] * len(keys), self._source.at, self._timeout, ENTRIES_PER_REQUEST, want_meta=True
-        )
-        return [
-            file._replace(inode=decode_inode(result.meta, file.path), sequence=result.sequence)
-            for file, result in zip(files, results, strict=True)
-            if result is not None
-        ]
-
-    async def _copy_page(self, entries: Sequence[SourceFile], folder: int, target: str) -> None:
-        """Copy the files with one name in one commit, and then the other entries singly."""
-        plain, others = list[SourceFile](), list[SourceFile]()
-        for entry in entries:
-            try:
-                self._check_readable(entry.inode, entry.path)
-            except OSError as error:
-                self._on_skipped(entry.path, error)
-            else:
-                (others if entry.inode.is_directory or entry.inode.links > 1 else plain).append(entry)
-        if plain and not await self._try_copy(folder, plain):
-            others += plain
-        for entry in others:
-            path = f"{target}/{os.fsdecode(entry.name)}"
-            if entry.inode.is_directory:
-                await self._copy_directory(entry.inode, entry.path, path)
-                self._count(1, 0)
                 try:
-                    await self._check_still_at(entry.path, entry.inode)
+                    self._check_readable(entry.inode, source.path)
                 except OSError as error:
-                    if error.errno != errno.ESTALE:
-                        raise
-                    self._on_skipped(entry.path, error)
-            elif (first := self._hard_link_paths.get(entry.inode.ino)) is not None:
-                await make_hard_link(self._live, first, path, self._timeout)
-                self._count(1, 0)
-            else:
-                try:
-                    await self._copy_file(folder, entry)
-                except (FileChanged, PermissionError) as error:
-                    if isinstance(error, BlockStoreError) and not isinstance(error, FileChanged):
-                        raise
-                    self._on_skipped(entry.path, error)
+                    self._on_skipped(source.path, error)
+                    continue
+                path = f"{target}/{os.fsdecode(entry.name)}"
+                if entry.inode.is_directory:
+                    await self._copy_directory(source, directory.enter(entry), path, depth + 1)
+                elif entry.inode.links > 1:
+                    await self._copy_hard_link(source, path)
+                    has_new_mtime = True
                 else:
-                    self._hard_link_paths[entry.inode.ino] = path
+                    await self._queue(source)
+            if page.rest is None:
+                break
+            page = await self._walker.fetch_next_page(self._source, page, self._timeout)
+        if has_new_mtime:
+            times = directory.inode.atime, directory.inode.mtime
+            await set_attributes(self._live, target, self._timeout, ns=times)
+        return page is not None
 
-    async def _copy_file(self, folder: int, file: SourceFile) -> None:
+    async def _copy_hard_link(self, source: CopiedEntry, path: str) -> None:
+        """Copy a file with several names at its first one, and link the others to that copy."""
+        await self._flush()
+        if (first := self._hard_link_paths.get(source.inode.ino)) is not None:
+            await make_hard_link(self._live, first, path, self._timeout)
+            self._count(1, 0)
+        elif await self._copy_or_report(source):
+            self._hard_link_paths[source.inode.ino] = path
+
+    async def _queue(self, source: CopiedEntry) -> None:
+        self._queued.append(source)
+        self._n_xattr_bytes += len(encode_inode(source.inode)) if source.inode.xattrs else 0
+        if len(self._queued) == ENTRIES_PER_COMMIT or self._n_xattr_bytes > BATCH_BYTES_MAX // 2:
+            await self._flush()
+
+    async def _flush(self) -> None:
+        """Commit the queued entries, and report the completed directories whose copies may be partial."""
+        queued, listed, self._queued, self._listed = self._queued, self._listed, [], []
+        self._n_xattr_bytes = 0
+        if queued and not await self._try_copy(queued):
+            directories = [source for source in queued if source.inode.is_directory]
+            if directories and not await self._try_copy(directories):
+                raise OSError(errno.ESTALE, "its unfinished copy was changed meanwhile", directories[0].path)
+            for source in queued:
+                if not source.inode.is_directory:
+                    await self._copy_or_report(source)
+        moved = await self._fetch_moved([directory.chain[-1] for directory in listed])
+        for directory in listed:
+            if directory.chain[-1] in moved:
+                self._on_skipped(directory.path, _moved_error(directory.path))
+
+    async def _fetch_moved(self, entries: Sequence[tuple[bytes, int]]) -> set[tuple[bytes, int]]:
+        """Return those pairs of an entry's key and sequence that are no longer current."""
+        if self._source.at or not entries:
+            return set()
+        results = await self._live.session.look_up_many(
+            [key for key, _ in entries], [(0, 0)] * len(entries), 0, self._timeout, ENTRIES_PER_COMMIT
+        )
+        return {
+            entry for entry, result in zip(entries, results, strict=True)
+            if result is None or result.sequence != entry[1]
+        }  # fmt: skip
+
+    async def _copy_or_report(self, file: CopiedEntry) -> bool:
+        try:
+            await self._copy_file(file)
+        except (FileChanged, PermissionError) as error:
+            if isinstance(error, BlockStoreError) and not isinstance(error, FileChanged):
+                raise
+            self._on_skipped(file.path, error)
+            return False
+        return True
+
+    async def _copy_file(self, file: CopiedEntry) -> None:
         """Copy one file, or raise FileChanged if it keeps changing, or has been moved or deleted."""
         for _ in range(ATTEMPTS_MAX):
-            if await self._try_copy(folder, [file]):
+            if await self._try_copy([file]):
                 return
-            current = await self._fetch([file])
-            if not current or not is_stored_at(current[0].inode, current[0].inode.ino, file.storage_key):
+            [result] = await self._live.session.look_up_many(
+                [file.storage_key], [(0, 0)], self._source.at, self._timeout, 1, want_meta=True
+            )
+            if result is None:
                 break
-            file = current[0]
+            file = file._replace(inode=decode_inode(result.meta, file.path), sequence=result.sequence)
+            if not is_stored_at(file.inode, file.inode.ino, file.storage_key):
+                break
             self._check_readable(file.inode, file.path)
         raise FileChanged(file.path)
 
-    async def _try_copy(self, folder: int, files: Sequence[SourceFile]) -> bool:
-        """Copy the files in one commit, after the spans of large ones. Return False if one has changed."""
+    async def _try_copy(self, entries: Sequence[CopiedEntry]) -> bool:
+        """Copy entries in one commit, after the spans of large files. Return False if a file has changed."""
         session, at, timeout = self._live.session, self._source.at, self._timeout
-        change, now, staged, is_copied = TreeTransaction(), time.time_ns(), list[Inode](), False
+        now, staged, is_copied = time.time_ns(), list[Inode](), False
+        batch = TreeBatch(now)
         try:
-            for file in files:
-                number = await allocate_number(self._live, timeout)
+            for source in entries:
+                number = source.number or await allocate_number(self._live, timeout)
                 new = inode_for_user(
-                    file.inode._replace(ino=number, data=number, links=1, ctime=now), self._writer.who
+                    source.inode._replace(ino=number, data=number, links=1, ctime=now), self._writer.who
                 )
-                if file.inode.has_parts:
+                if new.is_directory:
+                    batch.create(source.folder, source.name, new)
+                    continue
+                if source.inode.has_parts:
                     staged.append(new)
-                    if not await self._try_copy_parts(file.inode.data, number):
+                    if not await self._try_copy_parts(source.inode.data, number):
                         return False
-                key = entry_key(folder, file.name)
-                change.mutations[key] = KeyMutation(
-                    key, encode_inode(new), expected=ABSENT, source=file.storage_key, at=at
-                )
+                batch.copy(source.folder, source.name, new, source.storage_key, at)
                 if not at:
-                    change.conditions[file.storage_key] = file.sequence
-            change.touch(folder, now, len(files))
+                    batch.require([(source.storage_key, source.sequence)])
             is_copied = True  # After an error, the commit may have happened, and its spans must stay.
             is_copied = await run_unless_conflict(
-                commit_with_recall(session, self._live.view.volume, change, timeout)
+                commit_with_recall(session, self._live.view.volume, batch.finish(keeps_times=True), timeout)
             )
         finally:
             if staged and not is_copied:
                 with session.cluster.caller.shield(CLEANUP_SECONDS), suppress(BlockStoreError):
                     await drop_spans(session, staged, timeout)
         if is_copied:
-            self._count(len(files), sum(file.inode.size for file in files if stat.S_ISREG(file.inode.mode)))
+            sizes = (source.inode.size for source in entries if stat.S_ISREG(source.inode.mode))
+            self._count(len(entries), sum(sizes))
         return is_copied
 
     async def _try_copy_parts(self, source: int, target: int) -> bool:

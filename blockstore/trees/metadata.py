@@ -42,9 +42,12 @@ class TreeEntry:
         path: The path of the directory joined with the name.
     """
 
-    __slots__ = ("_inode", "name", "path")
+    __slots__ = ("_inode", "_key", "_link_target", "name", "path")
 
-    def __init__(self, folder: str, name: str, inode: Inode) -> None:
+    def __init__(
+        self, folder: str, name: str, inode: Inode, key: bytes = b"", link_target: bytes | None = None
+    ) -> None:
+        self._key, self._link_target = key, link_target  # Only a `TreeWalker` provides these.
         self.name, self.path, self._inode = name, f"{folder.rstrip('/')}/{name}", inode
 
     def inode(self) -> int:

@@ -1,4 +1,4 @@
-"""Recursive directory removal, with hundreds of entries per request.
+"""Recursive directory removal, with hundreds of files and directories per commit.
 
 Entries are removed bottom-up and every commit leaves the tree consistent, so an interrupted removal can be
 repeated. Entries that other clients create concurrently are removed in further passes. After `PASSES_MAX`
@@ -9,37 +9,21 @@ its remaining entries, and a directory that takes that path is left alone.
 from __future__ import annotations
 
 import errno
-import os
 import time
-from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 from dataclasses import replace
-from itertools import batched
 
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.messages import Entry, ListKeys
-from blockstore.models.tree import Inode, decode_inode, directory_prefix
-from blockstore.models.tree_rules import (
-    READ,
-    SEARCH,
-    WRITE,
-    ResolvedPath,
-    TreeTransaction,
-    check_access,
-    is_read_in_parts,
-    keep_as_orphan,
-    may_remove,
-    refuse,
-)
-from blockstore.trees.context import TreeContext, finish_change, resolve_existing, walk_path
+from blockstore.errors import BlockStoreError
+from blockstore.models.tree_batch import TreeBatch
+from blockstore.models.tree_rules import READ, SEARCH, WRITE, check_access, may_remove, refuse
+from blockstore.trees.context import TreeContext, check_writable, finish_change, resolve_existing, walk_path
 from blockstore.trees.metadata import path_exists
 from blockstore.trees.namespace import remove_directory, unlink
 from blockstore.trees.orphans import add_first_holds
 from blockstore.trees.storage import commit, run_unless_conflict, wait_for_mounts
+from blockstore.trees.walking import TreeWalker, WalkedDirectory, WalkedEntry
 
-ENTRIES_PER_REQUEST = 500
-ORPHANS_PER_REQUEST = 240
-"""Each needs two more keys in the commit."""
 PASSES_MAX = 10
 
 OnRemoved = Callable[[int], None]
@@ -57,9 +41,19 @@ async def remove_path(tree: TreeContext, path: str, timeout: TimeLimit) -> None:
 
 async def remove_tree(tree: TreeContext, path: str, on_removed: OnRemoved, timeout: TimeLimit) -> None:
     """Remove a directory and its contents. The timeout applies to each request."""
-    spot = await _resolve_directory(tree, path, timeout)
+    check_writable(tree)
+    spot = (await walk_path(tree, path, timeout, follow=False)).spot
+    if spot.inode is None:
+        refuse(errno.ENOENT, path)
+    if not spot.inode.is_directory:
+        refuse(errno.ENOTDIR, path)
+    top, quiet = WalkedDirectory.of(path, spot), replace(tree, waits_for_mounts=False)
     try:
-        await _remove_tree(replace(tree, waits_for_mounts=False), path, spot, on_removed, timeout)
+        for _ in range(PASSES_MAX):
+            if await _RemovalPass(quiet, on_removed, timeout).run(top, is_root=not spot.name):
+                break
+        else:
+            refuse(errno.ENOTEMPTY, path)
     except FileNotFoundError as error:
         if not await path_exists(tree, path, timeout):
             raise
@@ -68,115 +62,100 @@ async def remove_tree(tree: TreeContext, path: str, on_removed: OnRemoved, timeo
     await wait_for_mounts(tree.session)
 
 
-async def _resolve_directory(
-    tree: TreeContext, path: str, timeout: TimeLimit, parent: int = 0
-) -> ResolvedPath:
-    spot = (await walk_path(tree, path, timeout, follow=False)).spot
-    if spot.inode is None or parent not in (0, spot.directory.ino):
-        refuse(errno.ENOENT, path)
-    if not spot.inode.is_directory:
-        refuse(errno.ENOTDIR, path)
-    return spot
+class _RemovalPass:
+    def __init__(self, tree: TreeContext, on_removed: OnRemoved, timeout: TimeLimit) -> None:
+        self._tree, self._on_removed, self._timeout = tree, on_removed, timeout
+        self._walker = TreeWalker()
+        self._batch = TreeBatch(time.time_ns())
+        self._queued: list[tuple[WalkedDirectory, WalkedEntry]] = []
+        self._has_left_directories = False
 
+    async def run(self, top: WalkedDirectory, *, is_root: bool) -> bool:
+        """Remove `top`, or only empty the root. Return False if new entries need another pass."""
+        await self._empty(top)
+        await self._flush()
+        if is_root:
+            return not self._has_left_directories
+        return await self._try_remove_directory(top.path, top.inode.ino)
 
-async def _remove_tree(
-    tree: TreeContext, path: str, spot: ResolvedPath, on_removed: OnRemoved, timeout: TimeLimit
-) -> None:
-    assert spot.inode is not None
-    await _empty(tree, path, spot, on_removed, timeout)
-    if not spot.name:
-        return  # The root is never removed.
-    for _ in range(PASSES_MAX):
+    async def _empty(self, directory: WalkedDirectory) -> bool:
+        """Remove or queue the contents of a directory. Return False if it has left its path."""
+        tree = self._tree
+        page = await self._walker.fetch_page(tree, directory, self._timeout)
+        while page is not None:
+            folder = page.directory
+            check_access(folder.inode, tree.who, READ | SEARCH if page.entries else 0, folder.path)
+            for entry in page.entries:
+                if not entry.inode.is_directory or await self._empty(folder.enter(entry)):
+                    await self._remove(folder, entry)
+                else:  # It may have another name within the removed path.
+                    self._has_left_directories = True
+            if page.rest is None:
+                return True
+            page = await self._walker.fetch_next_page(tree, page, self._timeout)
+        return False
+
+    async def _remove(self, folder: WalkedDirectory, entry: WalkedEntry) -> None:
+        """Queue the removal of a file or an emptied directory, unless it needs a commit of its own."""
+        tree, inode = self._tree, entry.inode
+        check_access(folder.inode, tree.who, WRITE | SEARCH, folder.join(entry))
+        if inode.is_directory:
+            is_plain = not inode.writes  # A mount's lease must be recalled.
+        else:
+            is_plain = entry.storage_key == entry.key and not inode.has_parts
+        if not is_plain or not may_remove(folder.inode, inode, tree.who) or tree.names.open.get(inode.ino):
+            if inode.is_directory:
+                await self._flush()
+            await self._remove_separately(folder, entry)
+            return
+        if not self._queued or self._queued[-1][0] is not folder:
+            self._batch.require(folder.chain)  # A directory that has been renamed keeps its remaining files.
+        if inode.is_directory:
+            self._batch.remove_directory(folder.inode.ino, entry.key, entry.sequence, inode, entry.version)
+        else:
+            self._batch.remove_file(folder.inode.ino, entry.key, entry.sequence, inode)
+        self._queued.append((folder, entry))
+        if self._batch.is_full:
+            await self._flush()
+
+    async def _flush(self) -> None:
+        batch, queued = self._batch, self._queued
+        self._batch, self._queued = TreeBatch(time.time_ns()), []
+        if not queued:
+            return
+        if await run_unless_conflict(self._commit(batch)):
+            self._on_removed(len(queued))
+            return
+        for folder, entry in queued:  # Another client changed one of the entries.
+            await self._remove_separately(folder, entry)
+
+    async def _commit(self, batch: TreeBatch) -> None:
+        tree, change = self._tree, batch.finish()
+        change.bounds += tree.names.guards()
+        add_first_holds(tree.session, tree.names, change)
+        await finish_change(tree, change, await commit(tree.session, change, self._timeout), self._timeout)
+
+    async def _remove_separately(self, folder: WalkedDirectory, entry: WalkedEntry) -> None:
+        """Remove one entry and report it, unless it is gone or its directory has left its path."""
+        path = folder.join(entry)
         try:
-            await remove_directory(tree, path, timeout, ino=spot.inode.ino)
+            if not entry.inode.is_directory:
+                await unlink(self._tree, path, self._timeout, parent=folder.inode.ino)
+                self._on_removed(1)
+            elif not await self._try_remove_directory(path, entry.inode.ino):
+                self._has_left_directories = True
+        except BlockStoreError:
+            raise
+        except FileNotFoundError, NotADirectoryError:
+            pass
+
+    async def _try_remove_directory(self, path: str, ino: int) -> bool:
+        """Remove a directory and report it, or return False if it is not empty."""
+        try:
+            await remove_directory(self._tree, path, self._timeout, ino=ino)
         except OSError as error:
             if error.errno != errno.ENOTEMPTY:
                 raise
-            await _empty(tree, path, spot, on_removed, timeout)
-            continue
-        on_removed(1)
-        return
-    refuse(errno.ENOTEMPTY, path)
-
-
-async def _empty(
-    tree: TreeContext, path: str, folder: ResolvedPath, on_removed: OnRemoved, timeout: TimeLimit
-) -> None:
-    """Recursively remove the contents of a directory, deleting plain files in batches."""
-    assert folder.inode is not None
-    check_access(folder.inode, tree.who, READ if folder.inode.size else 0, path)
-    prefix, start = directory_prefix(folder.inode.ino), b""
-    while True:
-        op = ListKeys(prefix=prefix, start=start, limit=ENTRIES_PER_REQUEST)
-        page = await tree.session.fetch_page(op, timeout)
-        plain: list[tuple[Entry, Inode]] = []
-        for entry in page.entries:
-            name = os.fsdecode(entry.key[len(prefix) :])
-            child_path = f"{path.rstrip('/')}/{name}"
-            inode = decode_inode(entry.meta, child_path)
-            if inode.is_directory:
-                async with _ignore_vanished(tree, folder, timeout):
-                    child = await _resolve_directory(tree, child_path, timeout, folder.inode.ino)
-                    await _remove_tree(tree, child_path, child, on_removed, timeout)
-            elif (
-                not may_remove(folder.inode, inode, tree.who)  # The single removal reports it.
-                or inode.is_elsewhere
-                or inode.has_parts
-                or tree.names.open.get(inode.ino)
-            ):
-                await _remove_entry(tree, folder, child_path, on_removed, timeout)
-            else:
-                plain.append((entry, inode))
-        is_light = sum(is_read_in_parts(inode) for _, inode in plain) <= ORPHANS_PER_REQUEST
-        for files in batched(plain, ENTRIES_PER_REQUEST if is_light else ORPHANS_PER_REQUEST, strict=False):
-            if await run_unless_conflict(_remove_plain(tree, folder, files, timeout)):
-                on_removed(len(files))
-                continue
-            for entry, _ in files:  # Another client changed one of the entries.
-                child_path = f"{path.rstrip('/')}/{os.fsdecode(entry.key[len(prefix) :])}"
-                await _remove_entry(tree, folder, child_path, on_removed, timeout)
-        if not page.more:
-            return
-        start = page.next
-
-
-@asynccontextmanager
-async def _ignore_vanished(
-    tree: TreeContext, folder: ResolvedPath, timeout: TimeLimit
-) -> AsyncGenerator[None]:
-    """Ignore that another client has removed an entry, but raise ENOENT if `folder` has lost its name."""
-    try:
-        yield
-    except FileNotFoundError:
-        _, current = await resolve_existing(tree, folder.path, timeout, follow=False)
-        if folder.inode is None or current.ino != folder.inode.ino:
-            refuse(errno.ENOENT, folder.path)
-
-
-async def _remove_entry(
-    tree: TreeContext, folder: ResolvedPath, path: str, on_removed: OnRemoved, timeout: TimeLimit
-) -> None:
-    """Unlink one entry and report it, unless it is already gone."""
-    assert folder.inode is not None
-    async with _ignore_vanished(tree, folder, timeout):
-        await unlink(tree, path, timeout, parent=folder.inode.ino)
-        on_removed(1)
-
-
-async def _remove_plain(
-    tree: TreeContext, folder: ResolvedPath, files: Sequence[tuple[Entry, Inode]], timeout: TimeLimit
-) -> None:
-    """Remove small files with a single link in one commit. Raise the errors of `commit` after a conflict."""
-    assert folder.inode is not None
-    check_access(folder.inode, tree.who, WRITE | SEARCH, folder.path)
-    change = TreeTransaction(bounds=tree.names.guards())
-    change.rely_on(folder)  # A directory that has been renamed keeps its remaining files.
-    if folder.name:
-        change.conditions[folder.key] = folder.entry
-    now = time.time_ns()
-    for entry, inode in files:
-        change.drop(entry.key, entry.sequence)
-        keep_as_orphan(change, entry.key, inode, now)
-    change.touch(folder.inode.ino, now, -len(files))
-    add_first_holds(tree.session, tree.names, change)
-    await finish_change(tree, change, await commit(tree.session, change, timeout), timeout)
+            return False
+        self._on_removed(1)
+        return True

@@ -13,20 +13,25 @@ import stat
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import groupby
 from typing import Any, BinaryIO, cast
 
 from blockstore.api.blocking_tree import FileTree
 from blockstore.api.internal import run_on_tree
 from blockstore.devices.sparse_file import read_fully, read_stream
-from blockstore.errors import NotFound, PreconditionFailed
+from blockstore.errors import BlockStoreError, NotFound, PreconditionFailed
 from blockstore.gateway.fsspec.metadata import from_xattrs, to_xattrs
 from blockstore.gateway.fsspec.volume_files import FileContent, Info, Range, RawReadFile
 from blockstore.ids import KiB, MiB
-from blockstore.models.tree import Inode
+from blockstore.models.tree import SPAN_BYTES, Inode
 from blockstore.models.tree_acls import inherit_acls, plan_xattr_copy
 from blockstore.models.tree_rules import check_xattrs
 from blockstore.trees.atomic_write import FILE_MODE, AtomicFileWriter, NewTreeEntry
+from blockstore.trees.batch_write import new_entry, split_entries
 from blockstore.trees.metadata import MISSING_PATH_ERRNOS, TreeEntry, list_if_present
+from blockstore.trees.namespace import DIRECTORY_MODE
+from blockstore.trees.walking import TreeWalker
 
 BUFFER_BYTES = 256 * KiB
 """Size of the read buffer, a compromise between sequential scans and small random reads."""
@@ -106,18 +111,18 @@ class TreeFiles:
         return [self._entry(f"{name}/{entry.name}" if name else entry.name, entry) for entry in children]
 
     def list_recursively(self, name: str) -> list[Info]:
-        return list(self._walk(name))
+        return list(self._walk(TreeWalker(), name))
 
-    def _walk(self, name: str) -> Iterator[Info]:
+    def _walk(self, walker: TreeWalker, name: str) -> Iterator[Info]:
         """Yield all entries recursively.
 
         Links to directories are not followed, because they may form a cycle.
         """
-        for entry in list_if_present(self._tree.scandir, f"/{name}") or ():
+        for entry in list_if_present(partial(self._tree._scan, walker), f"/{name}") or ():
             path = f"{name}/{entry.name}" if name else entry.name
             yield self._entry(path, entry)
             if entry.is_dir():
-                yield from self._walk(path)
+                yield from self._walk(walker, path)
 
     # --- content
 
@@ -183,24 +188,64 @@ class TreeFiles:
         return file
 
     def put(self, contents: Sequence[FileContent]) -> None:
-        """Write each file, creating missing parent directories."""
-        for content in contents:
-            name, data = content.name, content.data
-            if content.metadata or content.attributes:
-                self._put_with_attributes(content)
-                continue
-            if not isinstance(data, bytes):
-                piece = read_fully(data, IN_MEMORY_BYTES_MAX)
-                if len(piece) == IN_MEMORY_BYTES_MAX:
-                    data.seek(0)
-                    self._put_with_attributes(content)
-                    continue
-                data = piece
+        """Write the files in order, creating missing directories. New small files share commits."""
+        if len({content.name for content in contents}) < max(2, len(contents)):
+            runs = [(False, list(contents))]
+        else:
+            runs = [(is_small, list(run)) for is_small, run in groupby(contents, self._fits_batch)]
+        for is_small, run in runs:
+            for content in self._create_small(run) if is_small else run:
+                self._put_one(content)
+
+    def _fits_batch(self, content: FileContent) -> bool:
+        is_small = isinstance(content.data, bytes) and len(content.data) <= SPAN_BYTES
+        is_plain = not content.metadata and not content.attributes
+        return is_small and is_plain and content.name == self.normalize(content.name)
+
+    def _create_small(self, contents: Sequence[FileContent]) -> Iterator[FileContent]:
+        """Create the files in groups, and yield those of a refused group, for example because one exists."""
+        by_name = {content.name: content for content in contents}
+        is_missing: dict[str, bool] = {"": False}
+
+        def plan(name: str) -> Iterator[NewTreeEntry]:
+            """Yield the missing directories on the way to `name`."""
+            if (folder := name.rpartition("/")[0]) not in is_missing:
+                yield from plan(folder)
+                parent = folder.rpartition("/")[0]
+                is_missing[folder] = is_missing[parent] or not self._tree.exists(f"/{folder}")
+                if is_missing[folder] and folder not in by_name:
+                    yield new_entry(folder, stat.S_IFDIR | DIRECTORY_MODE)
+
+        entries = [
+            new
+            for name, content in by_name.items()
+            for new in (*plan(name), new_entry(name, stat.S_IFREG | FILE_MODE, cast("bytes", content.data)))
+        ]
+        for group in split_entries(entries):
             try:
-                self._tree.write(f"/{name}", data, exclusive=content.is_new)
-            except FileNotFoundError:
-                self._make_parents(name)
-                self._tree.write(f"/{name}", data, exclusive=content.is_new)
+                self._tree._create_many("/", group)
+            except BlockStoreError:
+                raise
+            except OSError:
+                yield from (by_name[new.name] for new in group if new.name in by_name)
+
+    def _put_one(self, content: FileContent) -> None:
+        name, data = content.name, content.data
+        if content.metadata or content.attributes:
+            self._put_with_attributes(content)
+            return
+        if not isinstance(data, bytes):
+            piece = read_fully(data, IN_MEMORY_BYTES_MAX)
+            if len(piece) == IN_MEMORY_BYTES_MAX:
+                data.seek(0)
+                self._put_with_attributes(content)
+                return
+            data = piece
+        try:
+            self._tree.write(f"/{name}", data, exclusive=content.is_new)
+        except FileNotFoundError:
+            self._make_parents(name)
+            self._tree.write(f"/{name}", data, exclusive=content.is_new)
 
     def _put_with_attributes(self, content: FileContent) -> None:
         """Store a file of any size and its attributes in one change."""
@@ -242,6 +287,10 @@ class TreeFiles:
     def copy(self, name: str, to: str) -> None:
         with self.open_content(name) as content:
             self.put([content._replace(name=to)])
+
+    def try_copy_group(self, pairs: Sequence[tuple[str, str]], *, moves: bool) -> bool:
+        """Return False, because a copy follows links and keeps an existing target's attributes."""
+        return False
 
     def rename(self, name: str, to: str) -> bool:
         """Rename a path, creating the target's missing parents, and return True."""

@@ -7,6 +7,7 @@ import re
 import stat
 from collections.abc import Iterator, Mapping
 from copy import copy
+from functools import partial
 from typing import NamedTuple
 
 import click
@@ -15,6 +16,7 @@ import blockstore
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.formatting import escape_name
 from blockstore.sync.bucket_prefix import as_folder
+from blockstore.trees.walking import TreeWalker
 from blockstore_cli.address import parse_object_address
 from blockstore_cli.files.change_output import object_to_json
 from blockstore_cli.files.objects import open_reader
@@ -91,8 +93,8 @@ def _parse_newer(newer: str | None) -> float | None:
 
 def _fetch_tree_entries(store: blockstore.Store, text: str, vanished: list[str]) -> Iterator[_SearchEntry]:
     tree_path = parse_tree_path(text if ":" in text or "/" in text else f"{text}:/")
-    tree = open_tree(store, tree_path)
-    for entry in walk_entries(tree, tree.scandir(tree_path.path), vanished):
+    scan = partial(open_tree(store, tree_path)._scan, TreeWalker())
+    for entry in walk_entries(scan, scan(tree_path.path), vanished):
         info = entry.stat()
         report = {"name": entry.path, "mode": info.st_mode, "size": info.st_size, "modified": info.st_mtime}
         yield _SearchEntry(entry.path, stat.S_IFMT(info.st_mode), info.st_mtime, report)

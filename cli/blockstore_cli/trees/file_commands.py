@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import stat
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 
 import click
 
@@ -14,6 +15,7 @@ from blockstore.api.internal import client_state_of
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.formatting import escape_name, format_size
 from blockstore.trees.metadata import TreeEntry, list_if_present
+from blockstore.trees.walking import TreeWalker
 from blockstore_cli.files.objects import missing_names_error
 from blockstore_cli.output import ProgressLine, confirm, format_table, print_notice, print_result
 from blockstore_cli.settings import example, settings
@@ -125,11 +127,12 @@ def du(address: str, summarize: bool) -> None:
     with settings().open() as store:
         tree, tree_path, _ = open_argument(store, argument)
         root_stat = tree.stat(tree_path.path)
-        entries = tree.scandir(tree_path.path) if stat.S_ISDIR(root_stat.st_mode) else []
+        scan = partial(tree._scan, TreeWalker())
+        entries = scan(tree_path.path) if stat.S_ISDIR(root_stat.st_mode) else []
         sums: list[tuple[str, int, int]] = []
         for entry in entries:
             before = counted.items, counted.bytes
-            for descendant in walk_entries(tree, [entry], vanished):
+            for descendant in walk_entries(scan, [entry], vanished):
                 is_new = descendant.inode() not in seen
                 seen.add(descendant.inode())
                 counted.advance(1, descendant.stat().st_size if is_new and not descendant.is_dir() else 0)
@@ -153,17 +156,17 @@ def _parse_path(text: str, *, follows_link: bool) -> TreePathArgument | MountedP
 
 
 def walk_entries(
-    tree: blockstore.FileTree, entries: Iterable[TreeEntry], vanished: list[str]
+    scan: Callable[[str], list[TreeEntry]], entries: Iterable[TreeEntry], vanished: list[str]
 ) -> Iterator[TreeEntry]:
     """Yield the entries and their descendants, depth first. Add directories that are gone to `vanished`."""
     for entry in entries:
         yield entry
         if not entry.is_dir():
             continue
-        if (children := list_if_present(tree.scandir, entry.path)) is None:
+        if (children := list_if_present(scan, entry.path)) is None:
             vanished.append(entry.path)
         else:
-            yield from walk_entries(tree, children, vanished)
+            yield from walk_entries(scan, children, vanished)
 
 
 def exit_if_vanished(vanished: Sequence[str]) -> None:

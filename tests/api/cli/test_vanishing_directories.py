@@ -10,8 +10,9 @@ import pytest
 import blockstore
 from blockstore.api.internal import run_on_tree
 from blockstore.errors import NotFound
+from blockstore.models.tree_batch import TreeBatch
 from blockstore.trees import metadata, removal
-from blockstore.trees.namespace import exchange, remove_directory, rename
+from blockstore.trees.namespace import exchange, rename
 from blockstore.trees.removal import remove_path
 from tests.support.command_line import command
 from tests.support.embedded_store import directory, select_store, store
@@ -32,8 +33,14 @@ def tree(store):
 
 @pytest.fixture
 def before_listing(monkeypatch):
-    """A function that schedules one action for each of the next listings of a path."""
-    scandir, pending = blockstore.FileTree.scandir, {}
+    """A function that schedules one action for each of the next listings of a path, without read-ahead."""
+    scandir, scan, pending = blockstore.FileTree.scandir, blockstore.FileTree._scan, {}
+
+    def act_and_scan(self, walker, path):
+        if pending.get(path):
+            pending[path].pop(0)()
+        walker.expire()
+        return scan(self, walker, path)
 
     def act_and_list(self, path="/", **options):
         if pending.get(path):
@@ -41,6 +48,7 @@ def before_listing(monkeypatch):
         return scandir(self, path, **options)
 
     monkeypatch.setattr(blockstore.FileTree, "scandir", act_and_list)
+    monkeypatch.setattr(blockstore.FileTree, "_scan", act_and_scan)
     yield lambda path, *actions: pending.update({path: list(actions)})
     assert not any(pending.values())
 
@@ -151,29 +159,57 @@ def test_directory_that_is_removed_after_its_lookup_is_not_listed_as_empty(tree,
         tree.listdir("/d/b")
 
 
-@pytest.mark.parametrize("source", ["/d", "/d/b"])
-def test_download_reports_a_directory_that_was_exchanged(tree, monkeypatch, tmp_path, source) -> None:
-    read_files = blockstore.FileTree._read_files
+@pytest.fixture
+def after_listing(monkeypatch):
+    """A function that schedules an action after the next listing of a path, which may have read ahead."""
+    scan, pending = blockstore.FileTree._scan, {}
 
-    def exchange_and_read(self, folder, names):
-        if folder == "/d/b":
-            tree.exchange("/d/a", "/d/b")
-        return read_files(self, folder, names)
+    def scan_and_act(self, walker, path):
+        entries = scan(self, walker, path)
+        pending.pop(path, lambda: None)()
+        return entries
 
-    monkeypatch.setattr(blockstore.FileTree, "_read_files", exchange_and_read)
+    monkeypatch.setattr(blockstore.FileTree, "_scan", scan_and_act)
+    yield pending.__setitem__
+    assert not pending
+
+
+@pytest.mark.parametrize(("source", "size"), [("/d/b", 4), ("/d/b", 2 << 20), ("/d", 2 << 20)])
+def test_download_reports_a_directory_that_was_exchanged(tree, after_listing, tmp_path, source, size) -> None:
+    tree.write("/d/b/f", b"b" * size)
+    after_listing("/d/b", lambda: tree.exchange("/d/a", "/d/b"))
     with pytest.raises(OSError, match="renamed or removed"):
         tree.copy_out(source, tmp_path / "out")
 
 
+@pytest.mark.parametrize("listed", ["/d", "/d/a", "/d/b"])
+def test_download_does_not_mix_the_small_files_of_exchanged_directories(
+    tree, after_listing, tmp_path, listed
+):
+    tree.write("/d/b/f", b"other")
+    tree.write("/d/b/g", b"more")
+    after_listing(listed, lambda: tree.exchange("/d/a", "/d/b"))
+    tree.copy_out("/d", tmp_path / "out")
+    copied = {str(path.relative_to(tmp_path / "out")): path.read_bytes() for path in tmp_path.glob("out/*/*")}
+    assert copied == {"a/f": b"data", "b/f": b"other", "b/g": b"more", "c/f": b"data"}
+
+
+def test_sync_checks_again_what_it_has_read_ahead(tree, after_listing, tmp_path) -> None:
+    tree.copy_out("/d", tmp_path / "out")
+    tree.rename("/d/b/f", "/moved")
+    after_listing("/d/b", lambda: tree.rename("/moved", "/d/b/f"))
+    tree.copy_out("/d", tmp_path / "out", delete=True)
+    assert (tmp_path / "out/b/f").exists()
+
+
 def test_removal_spares_a_renamed_directory_and_continues(tree, monkeypatch) -> None:
-    remove_plain = removal._remove_plain
+    commit = removal._RemovalPass._commit
 
-    async def rename_first(context, folder, *arguments):
-        if folder.name == b"b":
-            await rename(context, "/d/b", "/kept", 30, replace=False)
-        return await remove_plain(context, folder, *arguments)
+    async def rename_first(self, batch):
+        await rename(self._tree, "/d/b", "/kept", 30, replace=False)
+        return await commit(self, batch)
 
-    monkeypatch.setattr(removal, "_remove_plain", rename_first)
+    monkeypatch.setattr(removal._RemovalPass, "_commit", rename_first)
     tree.rmtree("/d")
     assert (tree.listdir("/"), tree.read("/kept/f")) == (["kept"], b"data")
 
@@ -188,7 +224,8 @@ def test_sync_that_misses_the_new_checkpoint_keeps_the_old_one(
 
 
 @pytest.mark.parametrize("name", ["y", "y/file"])
-def test_removal_spares_the_directory_that_takes_the_name(tree, name) -> None:
+def test_removal_spares_the_directory_that_takes_the_name(tree, monkeypatch, name) -> None:
+    monkeypatch.setattr(TreeBatch, "is_full", True)
     for top in ("/old", "/new"):
         tree.mkdir(f"{top}/x", parents=True)
         (tree / top / name).parent.mkdir(exist_ok=True)
@@ -199,9 +236,11 @@ def test_removal_spares_the_directory_that_takes_the_name(tree, name) -> None:
 
 
 async def remove_and_exchange(context) -> None:
-    async def exchange_afterward(*arguments, **options):
-        await remove_directory(*arguments, **options)
+    commit = removal._RemovalPass._commit
+
+    async def exchange_afterward(self, batch):
+        await commit(self, batch)
         await exchange(context, "/old", "/new", 30)
 
-    with patch.object(removal, "remove_directory", exchange_afterward):
+    with patch.object(removal._RemovalPass, "_commit", exchange_afterward):
         await remove_path(context, "/old", 30)

@@ -95,14 +95,15 @@ def test_a_directory_that_vanishes_does_not_empty_the_listing(fs, store, monkeyp
     tree = store.create_file_tree("vanishing")
     fs.pipe({"vanishing/d/a": b"", "vanishing/d/z": b""})
     tree.mkdir("/d/gone")
-    scandir = blockstore.FileTree.scandir
+    scan = blockstore.FileTree._scan
 
-    def remove_and_scan(self, path):
+    def remove_and_scan(self, walker, path):
         if path == "/d/gone":
             tree.rmdir(path)
-        return scandir(self, path)
+            walker.expire()
+        return scan(self, walker, path)
 
-    monkeypatch.setattr(blockstore.FileTree, "scandir", remove_and_scan)
+    monkeypatch.setattr(blockstore.FileTree, "_scan", remove_and_scan)
     assert fs.find("vanishing/d") == ["vanishing/d/a", "vanishing/d/z"]
 
 

@@ -122,7 +122,11 @@ def test_copy_of_a_twin_with_equal_size_and_time_is_replaced(store, command, lin
     assert read_files("out") == files
 
 
-def test_name_that_returns_during_the_copy_is_kept(store: blockstore.Store) -> None:
+def test_name_that_returns_during_the_copy_is_kept(
+    store: blockstore.Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("blockstore.sync.small_files.BATCH_STEPS_MAX", 1)
+    monkeypatch.setattr("blockstore.trees.walking.FRESH_SECONDS", 0)
     write_files("out", {"z/README": b"1"})
     put(store, {"a/x": b"2", "z/x": b"3"})
     pending = {"z/readme": b"44"}

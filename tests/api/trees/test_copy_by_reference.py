@@ -64,10 +64,10 @@ def test_directory_that_is_removed_meanwhile_is_reported(tree, monkeypatch, remo
     tree.mkdir("a/sub")
     copy_directory = copying.TreeCopy._copy_directory
 
-    async def remove_first(job, inode, path, target):
-        if path == "/a/sub":
+    async def remove_first(job, source, *rest):
+        if source.path == "/a/sub":
             await FileTree(job._live.session, job._live.view).rmtree(removed)
-        await copy_directory(job, inode, path, target)
+        await copy_directory(job, source, *rest)
 
     monkeypatch.setattr(copying.TreeCopy, "_copy_directory", remove_first)
     if removed == "/a":

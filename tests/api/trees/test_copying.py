@@ -28,6 +28,7 @@ from blockstore.sync.callbacks import Copied
 from blockstore.sync.download import create_atomically
 from blockstore.sync.stable_read import read_small
 from blockstore.sync.upload import copy_file
+from blockstore.trees import batch_write
 from blockstore.trees.atomic_write import AtomicFileWriter
 from blockstore.trees.metadata import TreeEntry
 from tests.support.seeds import seeds
@@ -289,20 +290,23 @@ def interrupt(*_: object, **named: object) -> None:
     raise KeyboardInterrupt
 
 
-def test_file_deleted_during_copy_is_skipped(tree, tmp_path: Path) -> None:
+def test_file_deleted_during_copy_is_skipped(tree, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(batch_write, "KEYS_MAX", 300)
     for number in range(500):
         (tmp_path / f"{number:03}").write_bytes(b"1")
     copied = tree.copy_in(tmp_path, "/in", lambda names, n_bytes: (tmp_path / "499").unlink(missing_ok=True))
     assert (copied.names, len(tree.listdir("/in"))) == (499, 499)
 
 
-def test_directory_deleted_during_copy_is_skipped(tree, tmp_path: Path) -> None:
+def test_directory_deleted_during_copy_is_skipped(tree, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(batch_write, "KEYS_MAX", 1)
     for name in ("a", "b"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "f").write_bytes(b"1")
     (tmp_path / "c").write_bytes(b"1")
     tree.copy_in(tmp_path, "/in", lambda names, n_bytes: shutil.rmtree(tmp_path / "b", ignore_errors=True))
     assert tree.read("/in/a/f") == tree.read("/in/c") == b"1"
+    assert not tree.exists("/in/b")
 
 
 def test_setuid_bits_are_preserved_at_any_file_size(tree, tmp_path: Path) -> None:

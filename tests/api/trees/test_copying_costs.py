@@ -46,7 +46,7 @@ def test_repeated_upload_and_download_take_few_requests(
     assert [(download_dir / f"{number:04}").read_bytes() for number in (0, 899)] == [b"0", b"899"]
 
 
-def test_each_directory_takes_few_requests(tree, tmp_path: Path, asked: Counter[str]) -> None:
+def test_directories_share_their_requests(tree, tmp_path: Path, asked: Counter[str]) -> None:
     for number in range(40):
         folder = tmp_path / "there" / f"{number}"
         folder.mkdir(parents=True)
@@ -54,8 +54,8 @@ def test_each_directory_takes_few_requests(tree, tmp_path: Path, asked: Counter[
     tree.copy_in(tmp_path / "there", "/in")
     asked.clear()
     tree.copy_in(tmp_path / "there", "/in")
-    assert asked.total() <= 2 * 40 + 10, asked
+    assert asked.total() <= 12, asked
     assert asked["ChangeKeys"] <= 1
     asked.clear()
     tree.copy_out("/in", tmp_path / "back")
-    assert asked.total() <= 4 * 40 + 10, asked
+    assert asked.total() <= 12, asked
