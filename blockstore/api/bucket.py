@@ -430,7 +430,7 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
             Unavailable: The timeout expired. The copy may or may not have been created.
         """
         try:
-            await copying.copy(self._session, key_of(name), key_of(to), timeout)
+            await copying.copy_keys(self._session, [(key_of(name), key_of(to))], timeout)
         except NotFound as error:
             raise self._not_found(name, error) from None
 
@@ -447,7 +447,7 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
             Unavailable: The timeout expired. The object may or may not have been renamed.
         """
         try:
-            await copying.rename(self._session, key_of(name), key_of(to), timeout)
+            await copying.copy_keys(self._session, [(key_of(name), key_of(to))], timeout, moves=True)
         except NotFound as error:
             raise self._not_found(name, error) from None
 

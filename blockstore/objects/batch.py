@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Annotated, NamedTuple
 
 from blockstore.arguments.boundary import check_methods
@@ -14,6 +14,7 @@ from blockstore.codec.checksum import crc32c
 from blockstore.codec.messages import ABSENT, ANY, KeyWrite, WriteMany
 from blockstore.config import BATCH_BYTES_MAX, BATCH_KEYS_MAX, INLINE_BYTES_MAX
 from blockstore.errors import InvalidRequest, NotFound
+from blockstore.grouping import split_into_groups
 from blockstore.models.bucket import (
     ObjectInfo,
     encode_meta,
@@ -206,7 +207,8 @@ async def delete_many(session: VolumeSession, names: Iterable[str], timeout: Tim
 
 async def delete_keys(session: VolumeSession, keys: Sequence[bytes], timeout: TimeLimit) -> int:
     """Delete distinct keys in batches and return how many existed."""
-    return sum([await _delete_batch(session, batch, timeout) for batch in _batches(keys)])
+    batches = split_into_groups(keys, len, BATCH_KEYS_MAX, BATCH_BYTES_MAX)
+    return sum([await _delete_batch(session, batch, timeout) for batch in batches])
 
 
 async def _delete_batch(session: VolumeSession, keys: Sequence[bytes], timeout: TimeLimit) -> int:
@@ -226,18 +228,6 @@ async def _delete_batch(session: VolumeSession, keys: Sequence[bytes], timeout: 
         locations = await session.look_up_locations(keys, 0, timeout)
         keys = [key for key, location in zip(keys, locations, strict=True) if location is not None]
     return len(keys)
-
-
-def _batches(keys: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
-    """Split the keys into slices that each fit in one batch."""
-    start = n_bytes = 0
-    for index, key in enumerate(keys):
-        if index - start == BATCH_KEYS_MAX or n_bytes + len(key) > BATCH_BYTES_MAX:
-            yield keys[start:index]
-            start, n_bytes = index, 0
-        n_bytes += len(key)
-    if keys:
-        yield keys[start:]
 
 
 async def _send(

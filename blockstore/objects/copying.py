@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.messages import (
-    ChangeKeys,
-    KeyMutation,
-)
+from blockstore.codec.messages import ChangeKeys, KeyMutation
+
+PAIRS_MAX = 250
+"""The number of copies or renames in one commit of a recursive operation."""
 
 
-async def copy(session: VolumeSession, source: bytes, target: bytes, timeout: TimeLimit) -> None:
-    """Copy `source` to `target`. Raise `NotFound` if the source does not exist."""
-    await session.request(ChangeKeys((KeyMutation(target, source=source),)), timeout)
+async def copy_keys(
+    session: VolumeSession, pairs: Iterable[tuple[bytes, bytes]], timeout: TimeLimit, *, moves: bool = False
+) -> None:
+    """Copy or move each source to its target in one commit. No key may be in two pairs.
 
-
-async def rename(session: VolumeSession, source: bytes, target: bytes, timeout: TimeLimit) -> None:
-    """Rename `source` to `target`. Raise `NotFound` if the source does not exist."""
-    mutations = (KeyMutation(target, source=source), KeyMutation(source))
-    await session.request(ChangeKeys(mutations[:1] if source == target else mutations), timeout)
+    Raises:
+        NotFound: A source does not exist. Nothing was changed.
+    """
+    mutations: list[KeyMutation] = []
+    for source, target in pairs:
+        mutations.append(KeyMutation(target, source=source))
+        if moves and source != target:
+            mutations.append(KeyMutation(source))
+    await session.request(ChangeKeys(tuple(mutations)), timeout)

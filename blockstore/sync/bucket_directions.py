@@ -7,13 +7,14 @@ An error that concerns only one file or object skips it. Any other error stops t
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import cache, partial
 from itertools import chain
 from pathlib import Path, PurePosixPath
 from typing import BinaryIO, Protocol, cast
 
-from blockstore.errors import Corrupt, InvalidRequest, NotFound, PreconditionFailed
+from blockstore.config import INLINE_BYTES_MAX
+from blockstore.errors import Corrupt, FileChanged, InvalidRequest, NotFound, PreconditionFailed
 from blockstore.portability import is_system_path
 from blockstore.runtime.loop.async_compat import checkpoint, run_in_thread
 from blockstore.sync import local_source
@@ -27,15 +28,15 @@ from blockstore.sync.filter_rules import INCLUDE_ALL, PathFilter
 from blockstore.sync.local_names import find_conflicts, refuse_conflicts, why_conflicting
 from blockstore.sync.local_target import TargetDirectory, plan_downloads
 from blockstore.sync.object_download import ObjectDownloader
+from blockstore.sync.object_groups import PrefixCopy, SmallCopy, put_copies, run_in_groups
 from blockstore.sync.object_transfer import (
     copy_object,
     is_missing_object,
     put_copy,
-    run_concurrently,
-    run_in_safe_order,
 )
 from blockstore.sync.protected import check_source, check_target, find_protected, why_protected
 from blockstore.sync.reporting import OnSkippedEntry, ProgressReporter, SkippedEntry, describe_skipped
+from blockstore.sync.stable_read import read_small
 from blockstore.sync.synchronizer import SyncChange
 
 
@@ -152,19 +153,37 @@ class UploadDirection:
         """Upload the changed files concurrently, reporting those that must be skipped."""
         bucket, clock = await opener.open_for_writing(self._target.bucket), ChangeClock()
 
-        async def put(change: SyncChange) -> None:
+        async def put_group(names: list[str]) -> list[str]:
+            copies = await run_in_thread(partial(self._read_small_files, names, clock))
+            await put_copies(bucket, list(copies.values()))
+            progress.advance(len(copies), sum(len(copy.data) for copy in copies.values()))
+            return [name for name in names if name not in copies]
+
+        async def put(name: str) -> None:
             """Upload one file with its modification time, or report it as skipped."""
             try:
-                with self._open(change.name, progress) as file:
+                with self._open(name, progress) as file:
                     metadata = {MTIME: format_mtime(file.status.st_mtime_ns)}
-                    name, origin = self._target_prefix + change.name, await wait_for_version(file, clock)
-                    await put_copy(bucket, name, cast("BinaryIO", file), metadata, origin)
+                    origin = await wait_for_version(file, clock)
+                    await put_copy(bucket, self.target_name(name), cast("BinaryIO", file), metadata, origin)
             except InvalidRequest as error:  # The file is missing or unreadable, or its name is too long.
-                leave_out(describe_skipped(str(self._directory / change.name), error, change.name))
+                leave_out(describe_skipped(str(self._directory / name), error, name))
             else:
                 progress.advance(1, 0)
 
-        await run_concurrently(changes, put)
+        await run_in_groups({change.name: change.size for change in changes}, put_group, put)
+
+    def _read_small_files(self, names: Sequence[str], clock: ChangeClock) -> dict[str, SmallCopy]:
+        """Read the files that are still small, readable and not changing."""
+        copies: dict[str, SmallCopy] = {}
+        for name in names:
+            with suppress(InvalidRequest, FileChanged, OSError), self._open(name) as file:
+                origin = clock.read_version(file.fileno())
+                content = read_small(cast("BinaryIO", file.raw))
+                if content is not None and len(content[1]) <= INLINE_BYTES_MAX:
+                    metadata = {MTIME: format_mtime(content[0].st_mtime_ns)}
+                    copies[name] = SmallCopy(self.target_name(name), content[1], metadata, origin)
+        return copies
 
     async def delete(
         self,
@@ -358,11 +377,8 @@ class BucketToBucketDirection:
                     raise
                 leave_out(describe_skipped(self._source_prefix + name, error, name))
 
-        names = [change.name for change in changes]
-        if self._source.bucket == self._target.bucket and not self._source.snapshot:
-            await run_in_safe_order(names, self._source_prefix, self._target_prefix, copy)
-        else:
-            await run_concurrently(names, copy)
+        prefix_copy = PrefixCopy(source, self._source_prefix, bucket, self._target_prefix, progress)
+        await prefix_copy.run({change.name: change.size for change in changes}, copy)
 
     async def delete(
         self,

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 
 from blockstore.codec.checksum import crc32c
 from blockstore.errors import Corrupt, InvalidRequest, NotFound, PreconditionFailed
+from blockstore.grouping import split_into_groups
 from blockstore.ids import MiB
 from blockstore.models.copy_origin import object_version
 from blockstore.objects.reading import ReadMethods
@@ -96,13 +97,4 @@ class ObjectDownloader:
 
 def split_downloads(changes: Iterable[SyncChange]) -> Iterator[list[SyncChange]]:
     """Group consecutive changes into batches for `read_many`. An oversized object gets its own batch."""
-    batch: list[SyncChange] = []
-    n_bytes = 0
-    for change in changes:
-        if batch and (n_bytes + change.size > BATCH_BYTES_MAX or len(batch) == BATCH_OBJECTS_MAX):
-            yield batch
-            batch, n_bytes = [], 0
-        batch.append(change)
-        n_bytes += change.size
-    if batch:
-        yield batch
+    return split_into_groups(changes, lambda change: change.size, BATCH_OBJECTS_MAX, BATCH_BYTES_MAX)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, BinaryIO, Protocol, cast
 
 from blockstore.api.volumes.volume import VolumeBase
@@ -79,19 +79,6 @@ async def run_concurrently[Item](
         async with trio.open_nursery() as nursery:
             for _ in range(n):
                 nursery.start_soon(worker)
-
-
-async def run_in_safe_order(
-    names: Collection[str], source_prefix: str, target_prefix: str, work: Callable[[str], Awaitable[None]]
-) -> None:
-    """Run `work` on each name of a copy between two prefixes of the same bucket.
-
-    If the prefixes overlap, `a/a/x` may overwrite `a/x`, which must first be copied to `x`. The names are
-    then processed one at a time, shortest first.
-    """
-    sources = {source_prefix + name for name in names}
-    overlaps = any(target_prefix + name in sources for name in names)
-    await run_concurrently(sorted(names, key=len), work, 1 if overlaps else IN_FLIGHT)
 
 
 async def copy_object(

@@ -11,7 +11,7 @@ from typing import Any, BinaryIO, cast
 from blockstore.api.blocking_bucket import Bucket, Snapshot
 from blockstore.api.internal import run_on_store, view_of
 from blockstore.config import BATCH_BYTES_MAX, BATCH_KEYS_MAX, INLINE_BYTES_MAX, OPERATION_SECONDS
-from blockstore.errors import AlreadyExists, NotFound, PreconditionFailed
+from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, PreconditionFailed
 from blockstore.gateway.fsspec.empty_directories import EmptyDirectories
 from blockstore.gateway.fsspec.volume_files import (
     FileContent,
@@ -21,8 +21,17 @@ from blockstore.gateway.fsspec.volume_files import (
     not_found_error,
     os_error,
 )
-from blockstore.models.bucket import CommonPrefix, ObjectInfo, describe_object, encode_meta, is_missing_object
+from blockstore.grouping import split_into_groups
+from blockstore.models.bucket import (
+    CommonPrefix,
+    ObjectInfo,
+    describe_object,
+    encode_meta,
+    is_missing_object,
+    key_of,
+)
 from blockstore.models.object_history import VersionId
+from blockstore.objects.copying import copy_keys
 from blockstore.objects.file_uploads import FileUploads
 from blockstore.objects.object_file import FILE_BUFFER_BYTES
 from blockstore.trees.atomic_write import NewTreeEntry
@@ -168,7 +177,7 @@ class BucketFiles:
                     if not content.is_new:
                         raise  # the source has changed
                     raise self._exists_error(content.name) from None
-        for group in _split_into_batches(small):
+        for group in split_into_groups(small, _count_batch_bytes, BATCH_KEYS_MAX, BATCH_BYTES_MAX):
             try:
                 with self._bucket.batch() as batch:
                     for content, data in group:
@@ -218,6 +227,20 @@ class BucketFiles:
 
     def copy(self, name: str, to: str) -> None:
         self._bucket.copy(name, to)
+
+    def try_copy_group(self, pairs: Sequence[tuple[str, str]], *, moves: bool) -> bool:
+        view = view_of(self._bucket)
+        try:
+            keys = [(key_of(name), key_of(to)) for name, to in pairs]
+            run_on_store(
+                self._bucket,
+                lambda resources: copy_keys(
+                    resources.find_session(view), keys, OPERATION_SECONDS, moves=moves
+                ),
+            )
+        except InvalidRequest, NotFound:
+            return False
+        return True
 
     def rename(self, name: str, to: str) -> bool:
         """Rename an object, and return False if it does not exist."""
@@ -282,16 +305,6 @@ def _directory_prefix(name: str) -> str:
     return f"{name}/" if name else ""
 
 
-def _split_into_batches(
-    contents: Sequence[tuple[FileContent, bytes]],
-) -> Iterator[Sequence[tuple[FileContent, bytes]]]:
-    """Split the contents into consecutive groups that each fit into one batch."""
-    start = n_bytes = 0
-    for index, (content, data) in enumerate(contents):
-        cost = len(content.name.encode()) + len(data) + len(encode_meta(content.metadata, 0.0))
-        if index - start == BATCH_KEYS_MAX or n_bytes + cost > BATCH_BYTES_MAX:
-            yield contents[start:index]
-            start, n_bytes = index, 0
-        n_bytes += cost
-    if contents:
-        yield contents[start:]
+def _count_batch_bytes(small: tuple[FileContent, bytes]) -> int:
+    content, data = small
+    return len(content.name.encode()) + len(data) + len(encode_meta(content.metadata, 0.0))

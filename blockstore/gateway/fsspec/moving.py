@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from blockstore.gateway.fsspec.pair_groups import copy_in_groups
 from blockstore.gateway.fsspec.paths import PathPair, PathPairing, check_collisions, order_pairs, parents_of
 from blockstore.gateway.fsspec.volume_files import Info, VolumeFiles, not_found_error, os_error
 
@@ -45,7 +46,9 @@ class MoveOperation:
             source, target = self._resolve(pair.source), self._resolve(pair.target)
             target.files.make_directory_like(target.name, source.files.fetch_attributes(source.name))
         n_targets = Counter(pair.source for pair in files)
-        for pair in files:
+        for pair in copy_in_groups(
+            files, lambda volume, names: self._resolve(volume).files.try_copy_group(names, moves=True)
+        ):
             n_targets[pair.source] -= 1
             self._move_file(pair, keep_source=n_targets[pair.source] > 0)
         targets = {self._normalize(pair.target) for pair in directories}

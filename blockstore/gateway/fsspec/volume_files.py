@@ -91,6 +91,10 @@ class VolumeFiles(Protocol):
 
     def copy(self, name: str, to: str) -> None: ...
 
+    def try_copy_group(self, pairs: Sequence[tuple[str, str]], *, moves: bool) -> bool:
+        """Copy or rename files whose names all differ. Return False if each must be tried by itself."""
+        ...
+
     def rename(self, name: str, to: str) -> bool:
         """Rename atomically. Return False if the source is missing or is only a prefix in a bucket."""
         ...

@@ -9,7 +9,8 @@ import click
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.formatting import escape_name
 from blockstore.sync.bucket_prefix import as_folder
-from blockstore.sync.object_transfer import is_missing_object, run_concurrently, run_in_safe_order
+from blockstore.sync.object_groups import PrefixCopy
+from blockstore.sync.object_transfer import is_missing_object
 from blockstore_cli.address import (
     ObjectAddress,
     is_object_address,
@@ -86,10 +87,12 @@ async def _move_folder(settings: CliSettings, address: ObjectAddress, to: Object
     source_prefix, target_prefix = as_folder(address.name), as_folder(to.name)
     async with transfers.open_async_store(settings) as store:
         source, bucket = await store.bucket(address.bucket), await store.bucket(to.bucket)
-        names = [info.name[len(source_prefix) :] async for info in source.list(prefix=source_prefix)]
-        if not names:
+        sizes = {
+            info.name[len(source_prefix) :]: info.size async for info in source.list(prefix=source_prefix)
+        }
+        if not sizes:
             raise NotFound(f"object under {str(address)!r}")
-        progress = ProgressLine("moved", len(names), 0)
+        progress = ProgressLine("moved", len(sizes), 0)
 
         async def move(name: str) -> None:
             try:
@@ -100,9 +103,6 @@ async def _move_folder(settings: CliSettings, address: ObjectAddress, to: Object
                 if not is_missing_object(error):
                     raise  # A missing object is ignored: another client moved or deleted it first.
 
-        if source.name == bucket.name:
-            await run_in_safe_order(names, source_prefix, target_prefix, move)
-        else:
-            await run_concurrently(names, move)
+        await PrefixCopy(source, source_prefix, bucket, target_prefix, progress, moves=True).run(sizes, move)
         progress.end()
     return progress.items

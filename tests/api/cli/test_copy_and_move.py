@@ -9,11 +9,19 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import trio
 
 import blockstore
 from blockstore.errors import Corrupt, Unavailable
 from blockstore.ids import MiB
-from blockstore.sync import bucket_directions, bucket_prefix, copy_records, file_comparison, object_transfer
+from blockstore.sync import (
+    bucket_directions,
+    bucket_prefix,
+    copy_records,
+    file_comparison,
+    object_groups,
+    object_transfer,
+)
 from blockstore_cli import main, output
 from blockstore_cli.files import transfers
 from tests.support.command_line import CommandRunner, command, mentions
@@ -322,6 +330,10 @@ def test_corrupt_object_fails_copy_even_with_skip(
             raise Corrupt("A fragment", "disk 1")
         await copy(source, name, *others)
 
+    async def fail_group(*arguments):
+        raise Corrupt("A fragment", "disk 1")
+
+    monkeypatch.setattr(object_groups, "fetch_values", fail_group)
     monkeypatch.setattr(bucket_directions, "copy_object", copy_object)
     for name in ("a", "bad", "c"):
         bucket.put(name, b"x")
@@ -351,20 +363,33 @@ def test_mv_includes_concurrent_overwrite(
     assert contents(store.bucket("c")) == {"x": b"newest"}
 
 
+def test_recursive_mv_includes_concurrent_overwrite(command, store, bucket, monkeypatch) -> None:
+    put_copies = object_groups.put_copies
+
+    async def put_and_overwrite(*arguments):
+        await put_copies(*arguments)
+        await trio.to_thread.run_sync(bucket.put, "d/x", b"newer")
+
+    monkeypatch.setattr(object_groups, "put_copies", put_and_overwrite)
+    bucket.put_many({"d/x": b"old", "d/y": b"other"})
+    assert command("mv", "-r", "b:d", "c:", "--json").json() == {"objects": 2}
+    assert contents(bucket) == {}
+    assert contents(store.bucket("c")) == {"x": b"newer", "y": b"other"}
+
+
 def test_mv_continues_past_concurrent_delete(
     command: CommandRunner,
     store: blockstore.Store,
     bucket: blockstore.Bucket,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    move = transfers.move_object
+    run = object_groups.PrefixCopy.run
 
-    async def move_object(source, name, *others):
-        if name == "d/gone":
-            await source.delete(name)
-        await move(source, name, *others)
+    async def delete_and_run(self, *arguments):
+        await self.source.delete("d/gone")
+        await run(self, *arguments)
 
-    monkeypatch.setattr(transfers, "move_object", move_object)
+    monkeypatch.setattr(object_groups.PrefixCopy, "run", delete_and_run)
     for target in ("b:e", "c:"):
         for name in ("d/1", "d/gone", "d/longer"):
             bucket.put(name, b"x")

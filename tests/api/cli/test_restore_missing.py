@@ -10,7 +10,7 @@ import blockstore
 from blockstore.errors import AlreadyExists
 from blockstore.ids import MiB
 from blockstore.objects import restoring
-from blockstore.objects.copying import copy
+from blockstore.objects.copying import copy_keys
 from blockstore.trees import restore
 from blockstore.trees.namespace import make_directory, make_symlink
 from tests.api.cli.test_copy_and_move import bucket, contents
@@ -73,7 +73,7 @@ def test_object_that_appears_during_the_restore_survives(bucket, monkeypatch, to
 
     async def race(session, *args):
         monkeypatch.setattr(restoring, "_add_absent", add_absent)
-        await copy(session, b"rival", f"{folder}b".encode(), LIMIT_SECONDS)
+        await copy_keys(session, [(b"rival", f"{folder}b".encode())], LIMIT_SECONDS)
         return await add_absent(session, *args)
 
     monkeypatch.setattr(restoring, "_add_absent", race)

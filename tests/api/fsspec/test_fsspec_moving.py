@@ -44,8 +44,8 @@ def after_first_transfer(monkeypatch, action):
     def patch(kind, method):
         original = getattr(kind, method)
 
-        def transfer(*args):
-            result = original(*args)
+        def transfer(*args, **options):
+            result = original(*args, **options)
             if pending and result is not False:
                 pending.pop()()
             return result
@@ -53,7 +53,7 @@ def after_first_transfer(monkeypatch, action):
         monkeypatch.setattr(kind, method, transfer)
 
     for kind in (BucketFiles, TreeFiles):
-        for method in ("put", "copy", "rename"):
+        for method in ("put", "copy", "rename", "try_copy_group"):
             patch(kind, method)
 
 

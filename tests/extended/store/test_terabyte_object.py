@@ -55,7 +55,7 @@ async def write_read_copy_and_delete(write: Writer, size: int) -> None:
     await write(session, size)
     assert (session.collect(), session.live_bytes) == (0, size)
     n_calls = session.n_calls
-    await copying.copy(session, b"large", b"copy", None)
+    await copying.copy_keys(session, [(b"large", b"copy")], None)
     assert session.n_calls == n_calls + 1
     await session.request(Delete(b"large"), None)
     assert (session.collect(), session.live_bytes) == (0, size)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import errno
 from contextlib import ExitStack
+from itertools import chain
 from typing import Any
 
 from blockstore.gateway.fsspec.metadata import check_metadata, without_binary_values
 from blockstore.gateway.fsspec.methods.writing import FileWriteMethods
 from blockstore.gateway.fsspec.moving import MoveOperation
 from blockstore.gateway.fsspec.options import warn_of_unknown_options
+from blockstore.gateway.fsspec.pair_groups import copy_in_groups
 from blockstore.gateway.fsspec.paths import (
     PathPair,
     PathPairing,
@@ -62,15 +64,21 @@ class FileCopyMethods(FileWriteMethods):
         else:
             pairing = self._pair(self._paths, path1, path2, recursive, maxdepth, missing_ok=skips_missing)
         self._refuse_pending([pair.target for pair in pairing.pairs], literal=True)
-        for source, target in self._order_copies(pairing):
+        directories, files = self._order_copies(pairing)
+        for source, target in chain(
+            directories, files if options else copy_in_groups(files, self._try_group)
+        ):
             try:
                 self.cp_file(source, target, **options)
             except FileNotFoundError:
                 if not skips_missing or self.exists(source):  # then it is the target volume that is missing
                     raise
 
-    def _order_copies(self, pairing: PathPairing) -> list[PathPair]:
-        """Return the directories, and then the files in an order that reads each before it is replaced."""
+    def _try_group(self, volume: str, names: list[tuple[str, str]]) -> bool:
+        return self._change(volume, lambda files, _: files.try_copy_group(names, moves=False))
+
+    def _order_copies(self, pairing: PathPairing) -> tuple[list[PathPair], list[PathPair]]:
+        """Return the directories, and the files in an order that reads each before it is replaced."""
         directories, files = list[PathPair](), dict[PathPair, PathPair]()
         for pair in pairing.pairs:
             if pairing.sources[pair.source].get("type") == "directory":
@@ -78,7 +86,7 @@ class FileCopyMethods(FileWriteMethods):
             else:
                 files[PathPair(*map(self._normalize, pair))] = pair
         check_collisions(files, self.isfile)
-        return directories + [files[pair] for pair in order_pairs(list(files))]
+        return directories, [files[pair] for pair in order_pairs(list(files))]
 
     def cp_file(self, path1: str, path2: str, **options: Any) -> None:
         """Copy a file and its metadata. Pass `metadata=` to replace the metadata.

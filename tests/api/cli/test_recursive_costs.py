@@ -1,0 +1,126 @@
+"""A recursive command or fsspec call takes few requests, however its 400 small files are spread."""
+
+from collections import Counter
+
+import fsspec
+import pytest
+
+from blockstore.client.owner_session import OwnerSession
+from blockstore.errors import QuotaExceeded
+from tests.support.command_line import command
+from tests.support.embedded_store import directory, select_store, store
+
+__all__ = ["command", "directory", "select_store", "store"]
+
+N_FILES, COMMITS_MAX, REQUESTS_MAX = 400, 20, 60
+COMMITS = ("Put", "Delete", "WriteMany", "ChangeKeys", "RetireNames")
+CONTENTS = {f"{number // 20:02}/{number:03}/f": b"%d" % number for number in range(N_FILES)}
+
+
+@pytest.fixture(scope="module")
+def source(tmp_path_factory):
+    top = tmp_path_factory.mktemp("source")
+    for name, content in CONTENTS.items():
+        (top / name).parent.mkdir(parents=True)
+        (top / name).write_bytes(content)
+    return top
+
+
+@pytest.fixture
+def cheaply(monkeypatch):
+    """A function that makes a call and checks its requests to the volumes' owner."""
+    counts, call = Counter(), OwnerSession.call
+
+    async def count(session, op, payload, deadline):
+        counts[type(op).__name__] += 1
+        return await call(session, op, payload, deadline)
+
+    def run(function, *arguments, requests_max=REQUESTS_MAX, **options):
+        counts.clear()
+        result = function(*arguments, **options)
+        assert 0 < counts.total() <= requests_max, (arguments, counts)
+        assert sum(counts[kind] for kind in COMMITS) <= COMMITS_MAX, (arguments, counts)
+        return result
+
+    monkeypatch.setattr(OwnerSession, "call", count)
+    return run
+
+
+@pytest.fixture
+def fs(directory, store):
+    yield fsspec.filesystem("blockstore", store=str(directory))
+    fsspec.get_filesystem_class("blockstore").clear_instance_cache()
+
+
+def read_prefix(bucket, prefix):
+    names = [info.name for info in bucket.list(prefix)]
+    return dict(zip((name.removeprefix(prefix) for name in names), bucket.read_many(names), strict=True))
+
+
+def test_tree_commands(command, store, source, tmp_path, cheaply):
+    tree = store.create_file_tree("tree")
+    for _ in range(2):
+        cheaply(command, "fs", "cp", source, "tree:/a")
+    cheaply(command, "fs", "cp", "tree:/a", "tree:/b")
+    cheaply(command, "fs", "cp", "tree:/b", tmp_path / "out")
+    cheaply(command, "fs", "cp", "--delete", "--yes", "tree:/b", tmp_path / "out")
+    assert {name: (tmp_path / "out" / name).read_bytes() for name in CONTENTS} == CONTENTS
+    assert len(cheaply(command, "find", "tree:/a", "--type", "f", "--json").lines()) == N_FILES
+    assert cheaply(command, "fs", "du", "-s", "tree:/a", "--json").json()["names"] == 2 * N_FILES + 20
+    cheaply(command, "fs", "rm", "-r", "--yes", "tree:/a")
+    assert (tree.listdir("/"), tree.check()) == (["b"], ([], 0))
+
+
+@pytest.mark.parametrize("is_versioned", [False, True])
+def test_bucket_commands(command, store, source, cheaply, is_versioned):
+    first, second = (store.create_bucket(f"{name}-{int(is_versioned)}") for name in ("first", "second"))
+    for bucket in (first, second):
+        bucket.set_versioning(is_versioned)
+        bucket.put("c/00/000/f", b"replaced")
+    cheaply(command, "cp", "-r", source, f"{first.name}:a")
+    assert cheaply(command, "cp", "-r", source, f"{first.name}:a", "--json").json()["objects"] == 0
+    cheaply(command, "cp", "-r", f"{first.name}:a", f"{first.name}:b")
+    cheaply(command, "mv", "-r", f"{first.name}:b", f"{first.name}:c")
+    cheaply(command, "cp", "-r", f"{first.name}:a", f"{second.name}:a")
+    assert command("cp", "-r", f"{first.name}:a", f"{second.name}:a", "--json").json()["objects"] == 0
+    cheaply(command, "mv", "-r", f"{first.name}:c", f"{second.name}:c")
+    assert read_prefix(first, "") == {f"a/{name}": content for name, content in CONTENTS.items()}
+    assert read_prefix(second, "a/") == read_prefix(second, "c/") == CONTENTS
+    assert second.stat("c/00/000/f").metadata == first.stat("a/00/000/f").metadata != {}
+    for bucket in (first, second) if is_versioned else ():
+        oldest = list(bucket.versions("c/00/000/f"))[-1]
+        assert bucket.get("c/00/000/f", version=oldest.id) == b"replaced"
+    if is_versioned:
+        assert len(list(first.versions("b/"))) == 2 * N_FILES  # Each moved object has a delete marker.
+
+
+def test_grouped_copies_obey_the_quota(store, fs, source):
+    bucket = store.create_bucket("limited")
+    bucket.put_many({f"a/{number}": bytes(100_000) for number in range(30)})
+    bucket.set_quota(4_000_000)
+    with pytest.raises(QuotaExceeded):
+        fs.copy("limited/a", "limited/b", recursive=True)
+    fs.mv("limited/a", "limited/c", recursive=True)
+    assert len(read_prefix(bucket, "c/")) == 30
+
+
+def test_fsspec_in_a_bucket(store, fs, cheaply):
+    bucket = store.create_bucket("objects")
+    contents = {name.replace("/", "-"): content for name, content in CONTENTS.items()}
+    cheaply(fs.pipe, {f"objects/a/{name}": content for name, content in contents.items()})
+    cheaply(fs.copy, "objects/a", "objects/b", recursive=True)
+    cheaply(fs.mv, "objects/b", "objects/c", recursive=True)
+    assert read_prefix(bucket, "a/") == read_prefix(bucket, "c/") == contents
+    assert read_prefix(bucket, "b/") == {}
+
+
+def test_fsspec_in_a_tree(store, fs, cheaply):
+    tree = store.create_file_tree("files")
+    cheaply(fs.pipe, {f"files/a/{name}": content for name, content in CONTENTS.items()})
+    assert cheaply(fs.find, "files/a") == [f"files/a/{name}" for name in CONTENTS]
+    fs.pipe({"files/a/new/f": b"new", "files/a/00/000/f": b"replaced"})
+    assert tree.read_many(["/a/new/f", "/a/00/000/f", "/a/19/399/f"]) == [b"new", b"replaced", b"399"]
+    assert tree.stat("/a/19/399/f").st_mode == tree.stat("/a/new/f").st_mode
+    assert tree.stat("/a/19/399").st_mode == tree.stat("/a/new").st_mode
+    cheaply(fs.rm, "files/a", recursive=True)
+    assert (tree.listdir("/"), tree.check()) == ([], ([], 0))
