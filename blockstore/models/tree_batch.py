@@ -24,6 +24,8 @@ from blockstore.models.tree_rules import TreeTransaction, keep_as_orphan
 
 KEYS_MAX = BATCH_KEYS_MAX - 10
 """Leaves room for the keys of one more entry."""
+ORPHANS_MAX = 240
+"""Each needs two more keys in the commit, and two in the one that deletes it."""
 CONDITIONS_MAX = 160
 """The owner accepts 256, which leaves room for one more path and for the client's locks."""
 
@@ -44,6 +46,7 @@ class TreeBatch:
         change, n_directories = self._change, len(self._counts)
         return (
             len(change.mutations) + len(change.orphans) + len(self._new) + n_directories >= KEYS_MAX
+            or len(change.orphans) >= ORPHANS_MAX
             or len(change.conditions) + len(change.bounds) + n_directories >= CONDITIONS_MAX
         )
 

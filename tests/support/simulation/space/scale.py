@@ -55,7 +55,7 @@ DIVIDED = {
     "node.disk.allocation": ("LARGE_STEP_BYTES", "LARGE_APPEND_BYTES"),
     "node.disk.allocation_driver": ("WORTH_TRIMMING_BYTES",),
     "node.disk.fragment": ("PREPARED_BYTES",),
-    "trees.removal": ("ORPHANS_PER_REQUEST",),  # Undivided, such a commit would count as a large append.
+    "models.tree_batch": ("ORPHANS_MAX",),  # Undivided, such a commit would count as a large append.
     "volume.maintenance.packing": (
         "ROUND_BYTES_MAX", "RETIRED_JOURNAL_BYTES_MIN", "GAIN_BYTES_MIN", "PINNED_BYTES_MIN",
     ),
