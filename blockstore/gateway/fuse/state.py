@@ -250,7 +250,7 @@ class MountState:
         file = node.file
         if file is None or not file.was_replaced:
             return False
-        if file.inode.size < file.replaced_bytes_max and self.has_outdated_reader(file, r.node):
+        if file.was_shortened and self.needs_new_id(file, r.node):
             return True
         flags, _, number = p.GETATTR_IN.unpack_from(r.body)
         handle = self.handles.get(number) if flags & p.GETATTR_HAS_HANDLE else None
@@ -262,9 +262,16 @@ class MountState:
             handle.kernel_id == kernel_id and handle.is_outdated for handle in self.handles.values()
         )
 
+    def needs_new_id(self, file: OpenFile[FuseNode], kernel_id: int) -> bool:
+        """Return True if the file's current content must get another node ID.
+
+        With `--alone` a file keeps its only ID, because the kernel holds its locks and trusts its pages.
+        """
+        return not self.is_alone and self.has_outdated_reader(file, kernel_id)
+
     def choose_lookup_id(self, node: FuseNode) -> int:
-        """Return the ID for a lookup that `nodes` has just counted. No outdated reader uses it."""
-        if node.file is not None and self.has_outdated_reader(node.file, node.lookup_id):
+        """Return the ID for a lookup that `nodes` has just counted."""
+        if node.file is not None and self.needs_new_id(node.file, node.lookup_id):
             self.nodes.renumber(node)
         return node.lookup_id
 

@@ -151,8 +151,6 @@ class WalDatabases:
         """Expose what the previous mount wrote. SQLite opens the companions before it locks the index."""
         for file in self.find_companions(ino):
             await self._state.refresh(file.node)
-            for handle in self._state.find_writers(file):  # The lock covers their reads too.
-                handle.restart()
 
     async def store_companions(self, ino: int, *, is_last: bool) -> None:
         """Flush the companions before a holder releases its locks on a file.

@@ -172,3 +172,23 @@ def test_lock_lets_a_reader_start_again(tree, path):
     fcntl.flock(descriptor, fcntl.LOCK_SH)
     assert os.pread(descriptor, 100, 0) == b"new"
     os.close(descriptor)
+
+
+def test_mount_that_is_alone_keeps_its_locks_and_writes(store, store_path, mount):
+    tree = store.create_file_tree("alone")
+    tree.write("/f", b"A" * 8192)
+    path = mount(store_path, tree.name, "--alone").directory / "f"
+    older, reader = os.open(path, os.O_RDWR), os.open(path, os.O_RDONLY)
+    fcntl.flock(older, fcntl.LOCK_EX)
+    tree.write("/f", b"B" * 4096)
+    wait_until(lambda: path.read_bytes() == b"B" * 4096)
+    with path.open("rb") as newer, pytest.raises(BlockingIOError):
+        fcntl.flock(newer, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    with raises_stale():
+        os.read(reader, 10)
+    with raises_stale():
+        os.close(reader)
+    os.pwrite(older, b"xxxx", 0)
+    os.fsync(older)
+    os.close(older)
+    assert path.read_bytes() == tree.read("/f") == b"xxxx" + b"B" * 4092

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 
 import pytest
 import trio
@@ -114,7 +115,7 @@ def test_index_lock_exposes_the_previous_mounts_writes(monkeypatch: pytest.Monke
     async def work(kernel, tree, *_) -> None:
         database, log, index = await open_files(kernel, tree, "db", "db-wal", "db-shm")
         for name in ("db", "db-wal"):
-            await tree.write(name, b"12")
+            await (await tree.open_file(name, os.O_WRONLY)).write(1, memoryview(b"2"))
         await kernel.lock(index, WRITE, 128, 128)
         for handle in (database, log):
             assert await kernel.request(FuseOp.READ, 0, p.READ_IN.pack(handle, 0, 9, 0, 0, 0, 0)) == b"12"

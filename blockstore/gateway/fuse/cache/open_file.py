@@ -86,8 +86,7 @@ class OpenFile[NodeT: InodeHandle]:
         """The inode as local processes see it, including buffered changes."""
         self._stored, self._version = inode, version  # last known state at the owner
         self._first_data_number = inode.data
-        self.replaced_bytes_max = 0
-        """The size of the largest content that was replaced while the file was open."""
+        self._replaced_bytes_max = 0
         self._first_span: bytes | None = None  # the first MiB of that version
         self._unfetched_version: FetchedVersion | None = None  # its location, if not fetched yet
         self._first_read: trio.Lock | None = None  # set while the first MiB is left to the first read
@@ -169,6 +168,11 @@ class OpenFile[NodeT: InodeHandle]:
         """True if the content has been replaced atomically while the file was open."""
         return self._stored.data != self._first_data_number
 
+    @property
+    def was_shortened(self) -> bool:
+        """True if the file is smaller than some content that has been replaced while it was open."""
+        return self.inode.size < self._replaced_bytes_max
+
     async def fetch_keeps_spans(self) -> bool:
         """Return False if another client may be deleting the file, so that missing spans are no holes."""
         names, node = self._access.tree.names, self.node
@@ -239,7 +243,7 @@ class OpenFile[NodeT: InodeHandle]:
         if (inode.writes, inode.mtime) != (self._stored.writes, self._stored.mtime):
             self.generation += 1
         if inode.data != self._stored.data:
-            self.replaced_bytes_max = max(self.replaced_bytes_max, self.inode.size)
+            self._replaced_bytes_max = max(self._replaced_bytes_max, self.inode.size)
             self._first_span = self._unfetched_version = None
         self._stored = inode
 

@@ -139,7 +139,7 @@ class FileHandlers:
         handle = self._state.handle(number)
         file = handle.file
         is_idle = file.is_clean and not file.busy.locked() and not self._locks.has_locks(file.node, owner)
-        return b"" if is_idle and not handle.error_code else None
+        return b"" if is_idle and not handle.error_code and not handle.is_outdated else None
 
     def release_now(self, r: FuseRequest) -> bytes | None:
         """Handle RELEASE inline if it needs no I/O, and otherwise return None."""
@@ -234,7 +234,7 @@ class FileHandlers:
                 await truncate(self._state, node, 0, time.time_ns())
             elif not flags & os.O_TRUNC:  # with it, the kernel blocks the writeback that a drop may need
                 await self._state.page_drops.wait(node.id)
-            if self._state.has_outdated_reader(file, kernel_id):
+            if self._state.needs_new_id(file, kernel_id):
                 refuse(errno.ESTALE)  # the kernel repeats the lookup, which gives this caller its own pages
         except BaseException:
             if file.n_open == 1 and file.is_clean:
@@ -294,6 +294,8 @@ class FileHandlers:
         mode = 0
         if flags & os.O_APPEND and flags & os.O_ACCMODE != os.O_RDONLY:
             mode = p.OPEN_DIRECT_IO  # the kernel's cached file size may be stale
+        elif self._state.has_outdated_reader(file, kernel_id):
+            mode = p.OPEN_DIRECT_IO  # only with `--alone`, where the pages stay with that reader
         elif not self._state.lost_writes.is_stale(node) and (
             node.access.at
             or (self._state.is_alone and (self._state.export is None or node.cached is not None))
@@ -545,6 +547,8 @@ class FileHandlers:
                 await self._state.drop_stale_pages(file)
                 await self._state.page_drops.wait(file.node.id)
             handle.restart()
+        if self._state.is_alone and handle.is_outdated and file.was_shortened:
+            refuse(errno.ESTALE)  # `sendfile` may have ended at the new size
         if handle.error_code:
             if r.op == FuseOp.FSYNC:
                 self._state.incomplete.note_reported(file.node.ino)
