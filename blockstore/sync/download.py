@@ -154,6 +154,7 @@ class _TreeDownload:
         self._temp_name = "" if replaces else TEMP_NAME
         self._hard_link_paths: dict[int, str] = {}  # The first copied path of each hard-linked inode.
         self._walker, self._small = TreeWalker(reads_links=True), SmallFileBatch(tree)
+        self._link_sources: dict[tuple[int, int], int] = {}  # The source of each kept hard-linked file.
         self.n_names = self.n_bytes = 0
 
     def _advance(self, n_names: int, n_bytes: int) -> None:
@@ -286,7 +287,7 @@ class _TreeDownload:
             and _may_be_copied(target, first, status)
             and not self._is_retargeted(entry, target)
             and self._outdated.isdisjoint((target, os.path.dirname(target)))
-            and (first != target or self._comparison.has_same_content(entry, target, os.lstat(target)))
+            and (first != target or self._may_keep(entry, target))
         ):
             if self._replaces and not _has_attributes(target, status, entry.xattrs):
                 with self._keep_record(first):
@@ -310,6 +311,17 @@ class _TreeDownload:
         if status.st_nlink > 1:
             self._hard_link_paths[status.st_ino] = first
         self._advance(1, n_bytes)
+
+    def _may_keep(self, entry: TreeEntry, target: str) -> bool:
+        """Return True if a local file has the entry's content, and is no link to another file's copy."""
+        existing = os.lstat(target)
+        if not self._comparison.has_same_content(entry, target, existing):
+            return False
+        if not self._replaces or existing.st_nlink == 1:
+            return True
+        return (
+            self._link_sources.setdefault((existing.st_dev, existing.st_ino), entry.inode()) == entry.inode()
+        )
 
     def _is_retargeted(self, entry: TreeEntry, target: str) -> bool:
         """Return True if the entry is a symlink whose local copy points somewhere else."""

@@ -131,6 +131,7 @@ class _TreeUpload:
         self._comparison = TreeComparison(tree, self.records, is_upload=True)
         # The first copied path of each hard-linked inode.
         self._hard_link_paths: dict[tuple[int, int], str] = {}
+        self._link_sources: dict[int, tuple[int, int]] = {}  # The local file of each kept hard-linked inode.
         self.n_names = self.n_bytes = 0
         self._walker = TreeWalker(reads_links=True)
         self.batch = UploadBatch(tree, target.rstrip("/"), self._advance, self._skip_on_error)
@@ -240,6 +241,10 @@ class _TreeUpload:
         if previous is not None:
             is_current = self._is_current(previous, entry.path, status, first)
             is_current = is_current and not self._is_retargeted(entry, previous)
+            if (
+                is_current and self._replaces and previous.stat().st_nlink > 1
+            ):  # The source may have split it.
+                is_current = self._link_sources.setdefault(previous.inode(), identity) == identity
             if not is_current:
                 if not self._replaces:
                     batch.flush()

@@ -435,3 +435,21 @@ def test_many_small_files_with_extended_attributes_are_uploaded(tree, tmp_path) 
     tree.copy_in(tmp_path / "source", "/in")
     assert [tree.read(f"/in/{number}") for number in range(300)] == [b"%4d" % n * 1_000 for n in range(300)]
     assert [entry.xattrs["user.note"] for entry in tree.scandir("/in")] == [b"n" * 150] * 300
+
+
+@pytest.mark.parametrize("split", ["a", "b"])
+def test_replacing_copy_splits_a_hard_link_as_its_source_did(tree, tmp_path, split) -> None:
+    source, copy = tmp_path / "in", tmp_path / "out"
+    source.mkdir()
+    (source / "a").write_bytes(b"data")
+    (source / "a").chmod(0o600)
+    (source / "b").hardlink_to(source / "a")
+    tree.copy_in(source, "/d")
+    tree.copy_out("/d", copy)
+    shutil.copy2(source / split, source / "new").replace(source / split)
+    (source / split).chmod(0o644)
+    tree.copy_in(source, "/d", replace=True)
+    tree.copy_out("/d", copy, replace=True)
+    for name in "ab":
+        for status in (tree.stat(f"/d/{name}"), (copy / name).stat()):
+            assert (status.st_mode, status.st_nlink) == ((source / name).stat().st_mode, 1)
