@@ -771,7 +771,7 @@ class FileTree(QuotaVolume["FileTree"]):
         cluster_id, _ = await cluster.retry(lambda: cluster.fetch_identity(deadline), deadline)
         return identity_of(cluster_id, self._context.view, self._context.record)
 
-    async def _scan(
+    async def _list_ahead(
         self, walker: TreeWalker, path: str, *, timeout: TimeLimit = OPERATION_SECONDS
     ) -> list[TreeEntry]:
         """List a directory like `scandir`, as a step of a recursive operation."""
@@ -780,7 +780,7 @@ class FileTree(QuotaVolume["FileTree"]):
     async def _read_files(
         self, entries: Sequence[TreeEntry], *, timeout: TimeLimit = OPERATION_SECONDS
     ) -> list[tuple[TreeEntry, bytes] | None]:
-        """Read small files that `_scan` has listed. None marks a file that must be read separately."""
+        """Read small files that `_list_ahead` has listed. None marks a file that must be read separately."""
         return await read_small_files(self._context, entries, timeout)
 
     async def _create_many(

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from blockstore.codec.messages import SnapshotRecord, VolumeView
     from blockstore.trees.client_state import TreeClientState
     from blockstore.trees.context import TreeContext
+    from blockstore.trees.metadata import TreeEntry
 
 
 class BlockingHandle(Protocol):
@@ -52,6 +53,14 @@ def as_user(tree: blocking_tree.FileTree, who: PosixUser) -> blocking_tree.FileT
     restricted = type(tree)(tree._bridge, tree._view, tree._record)
     restricted._who = who
     return restricted
+
+
+def create_lister(tree: blocking_tree.FileTree) -> Callable[[str], list[TreeEntry]]:
+    """Return a `scandir` for one recursive operation, which reads the following directories ahead."""
+    from blockstore.trees.walking import TreeWalker  # A lazy import keeps startup fast.
+
+    walker = TreeWalker()
+    return lambda path: tree._list_ahead(walker, path)
 
 
 def bridge_of(handle: BlockingHandle) -> Bridge:

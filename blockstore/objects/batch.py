@@ -14,7 +14,6 @@ from blockstore.codec.checksum import crc32c
 from blockstore.codec.messages import ABSENT, ANY, KeyWrite, WriteMany
 from blockstore.config import BATCH_BYTES_MAX, BATCH_KEYS_MAX, INLINE_BYTES_MAX
 from blockstore.errors import InvalidRequest, NotFound
-from blockstore.grouping import split_into_groups
 from blockstore.models.bucket import (
     ObjectInfo,
     encode_meta,
@@ -24,6 +23,7 @@ from blockstore.models.bucket import (
     sequence_of_etag,
 )
 from blockstore.runtime.machine.process_id import process_id
+lazy from blockstore.grouping import split_into_groups
 
 NamedData = Annotated[Mapping[str, Data] | Iterable[tuple[str, Data]], "checked while it is read"]
 """The argument of `put_many`. It can be larger than memory, so the API's boundary must not copy it."""

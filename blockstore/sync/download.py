@@ -43,7 +43,7 @@ from blockstore.sync.overlaps import into_itself_error, is_same_file
 from blockstore.sync.protected import check_target, why_protected
 from blockstore.sync.small_files import SMALL_BYTES_MAX, SmallFileBatch
 from blockstore.sync.tree_comparison import TreeComparison, fetch_link_target, is_same_version, version_of
-from blockstore.trees.metadata import TreeEntry, list_if_present
+from blockstore.trees.metadata import TreeEntry, find_entry_key, list_if_present
 from blockstore.trees.walking import TreeWalker
 
 UNFINISHED_NAME = ".blockstore-unfinished"
@@ -69,7 +69,7 @@ class DownloadSource(Protocol):
 
     def _identify(self) -> str: ...
 
-    def _scan(self, walker: TreeWalker, path: str) -> Sequence[TreeEntry]: ...
+    def _list_ahead(self, walker: TreeWalker, path: str) -> Sequence[TreeEntry]: ...
 
     def _read_files(self, entries: Sequence[TreeEntry]) -> Sequence[tuple[TreeEntry, bytes] | None]: ...
 
@@ -165,7 +165,7 @@ class _TreeDownload:
 
     def fetch_entries(self, path: str) -> Sequence[TreeEntry]:
         """Return the selected entries of a tree directory."""
-        return self._filter.of(self._tree._scan(self._walker, path), lambda child: child.is_dir())
+        return self._filter.of(self._tree._list_ahead(self._walker, path), lambda child: child.is_dir())
 
     def fill(
         self,
@@ -182,7 +182,7 @@ class _TreeDownload:
         Small files and the attributes wait in a batch, until that is full or the top directory ends.
         """
         entries, prefix = self._skip_conflicts(entries, into), directory_prefix(status.st_ino)
-        relies_on_path = bool(entries) and (is_top or not entries[0]._key.startswith(prefix))
+        relies_on_path = bool(entries) and (is_top or not find_entry_key(entries[0]).startswith(prefix))
         directory = _DirectoryCopy(path, into, status, xattrs, entries, is_top, relies_on_path)
         for entry in entries:
             child_target = os.path.join(into, entry.name)

@@ -465,7 +465,7 @@ def _list_entries(
 ) -> Mapping[str, TreeEntry]:
     """Return the entries of a tree directory; a missing top directory is empty."""
     try:
-        return {entry.name: entry for entry in tree._scan(walker, _join_tree_path(root, folder))}
+        return {entry.name: entry for entry in tree._list_ahead(walker, _join_tree_path(root, folder))}
     except NotFound:
         raise
     except FileNotFoundError:

@@ -56,7 +56,7 @@ class UploadTarget(BatchTarget, Protocol):
 
     def scandir(self, path: str) -> Sequence[TreeEntry]: ...
 
-    def _scan(self, walker: TreeWalker, path: str) -> Sequence[TreeEntry]: ...
+    def _list_ahead(self, walker: TreeWalker, path: str) -> Sequence[TreeEntry]: ...
 
     def mkdir(
         self, path: str, mode: int = 0o755, *, parents: bool = False, exist_ok: bool = False
@@ -145,7 +145,7 @@ class _TreeUpload:
 
     def list(self, folder: str) -> ExistingEntries:
         """Return the existing entries of a tree directory, by name."""
-        return {entry.name: entry for entry in self._tree._scan(self._walker, folder)}
+        return {entry.name: entry for entry in self._tree._list_ahead(self._walker, folder)}
 
     @cached_property
     def _target_status(self) -> os.stat_result:

@@ -17,7 +17,7 @@ from blockstore.models.tree import SPAN_BYTES, Inode, decode_inode
 from blockstore.models.tree_rules import READ, check_access
 from blockstore.trees.context import TreeContext, walk_path
 from blockstore.trees.file_io import read_path
-from blockstore.trees.metadata import TreeEntry
+from blockstore.trees.metadata import TreeEntry, find_entry_key
 from blockstore.trees.path_cache import CachedPath, find_cached_path
 from blockstore.trees.storage import fetch_values
 
@@ -71,8 +71,8 @@ async def read_small_files(
     hard-linked or unreadable for the user. The caller reads those separately.
     """
     files: list[tuple[TreeEntry, bytes] | None] = [None] * len(entries)
-    indexes = [index for index, entry in enumerate(entries) if entry._key]
-    keys = [entries[index]._key for index in indexes]
+    indexes = [index for index, entry in enumerate(entries) if find_entry_key(entry)]
+    keys = [find_entry_key(entries[index]) for index in indexes]
     results = await tree.session.look_up_many(
         keys, [(0, SPAN_BYTES)] * len(keys), tree.at, timeout, FILES_PER_REQUEST, want_meta=True
     )

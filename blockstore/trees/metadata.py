@@ -79,6 +79,11 @@ class TreeEntry:
         return f"<TreeEntry {self.path!r}>"
 
 
+def find_entry_key(entry: TreeEntry) -> bytes:
+    """Return the key by which the user may read a listed entry, or b"" if that takes its path."""
+    return entry._key
+
+
 async def stat_path(
     tree: TreeContext, path: AnyPath, timeout: TimeLimit, *, follow_symlinks: bool
 ) -> os.stat_result:

@@ -18,7 +18,8 @@ from itertools import groupby
 from typing import Any, BinaryIO, cast
 
 from blockstore.api.blocking_tree import FileTree
-from blockstore.api.internal import run_on_tree
+from blockstore.api.internal import create_lister, run_on_tree
+from blockstore.config import OPERATION_SECONDS
 from blockstore.devices.sparse_file import read_fully, read_stream
 from blockstore.errors import BlockStoreError, NotFound, PreconditionFailed
 from blockstore.gateway.fsspec.metadata import from_xattrs, to_xattrs
@@ -28,10 +29,9 @@ from blockstore.models.tree import SPAN_BYTES, Inode
 from blockstore.models.tree_acls import inherit_acls, plan_xattr_copy
 from blockstore.models.tree_rules import check_xattrs
 from blockstore.trees.atomic_write import FILE_MODE, AtomicFileWriter, NewTreeEntry
-from blockstore.trees.batch_write import new_entry, split_entries
+from blockstore.trees.batch_write import create_entries, new_entry, split_entries
 from blockstore.trees.metadata import MISSING_PATH_ERRNOS, TreeEntry, list_if_present
 from blockstore.trees.namespace import DIRECTORY_MODE
-from blockstore.trees.walking import TreeWalker
 
 BUFFER_BYTES = 256 * KiB
 """Size of the read buffer, a compromise between sequential scans and small random reads."""
@@ -111,18 +111,18 @@ class TreeFiles:
         return [self._entry(f"{name}/{entry.name}" if name else entry.name, entry) for entry in children]
 
     def list_recursively(self, name: str) -> list[Info]:
-        return list(self._walk(TreeWalker(), name))
+        return list(self._walk(create_lister(self._tree), name))
 
-    def _walk(self, walker: TreeWalker, name: str) -> Iterator[Info]:
+    def _walk(self, scan: Callable[[str], list[TreeEntry]], name: str) -> Iterator[Info]:
         """Yield all entries recursively.
 
         Links to directories are not followed, because they may form a cycle.
         """
-        for entry in list_if_present(partial(self._tree._scan, walker), f"/{name}") or ():
+        for entry in list_if_present(scan, f"/{name}") or ():
             path = f"{name}/{entry.name}" if name else entry.name
             yield self._entry(path, entry)
             if entry.is_dir():
-                yield from self._walk(walker, path)
+                yield from self._walk(scan, path)
 
     # --- content
 
@@ -223,7 +223,9 @@ class TreeFiles:
         ]
         for group in split_entries(entries):
             try:
-                self._tree._create_many("/", group)
+                run_on_tree(
+                    self._tree, partial(create_entries, folder="/", entries=group, timeout=OPERATION_SECONDS)
+                )
             except BlockStoreError:
                 raise
             except OSError:

@@ -7,16 +7,15 @@ import re
 import stat
 from collections.abc import Iterator, Mapping
 from copy import copy
-from functools import partial
 from typing import NamedTuple
 
 import click
 
 import blockstore
+from blockstore.api.internal import create_lister
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.formatting import escape_name
 from blockstore.sync.bucket_prefix import as_folder
-from blockstore.trees.walking import TreeWalker
 from blockstore_cli.address import parse_object_address
 from blockstore_cli.files.change_output import object_to_json
 from blockstore_cli.files.objects import open_reader
@@ -93,7 +92,7 @@ def _parse_newer(newer: str | None) -> float | None:
 
 def _fetch_tree_entries(store: blockstore.Store, text: str, vanished: list[str]) -> Iterator[_SearchEntry]:
     tree_path = parse_tree_path(text if ":" in text or "/" in text else f"{text}:/")
-    scan = partial(open_tree(store, tree_path)._scan, TreeWalker())
+    scan = create_lister(open_tree(store, tree_path))
     for entry in walk_entries(scan, scan(tree_path.path), vanished):
         info = entry.stat()
         report = {"name": entry.path, "mode": info.st_mode, "size": info.st_size, "modified": info.st_mtime}

@@ -6,16 +6,14 @@ import os
 import stat
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
 
 import click
 
 import blockstore
-from blockstore.api.internal import client_state_of
+from blockstore.api.internal import client_state_of, create_lister
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.formatting import escape_name, format_size
 from blockstore.trees.metadata import TreeEntry, list_if_present
-from blockstore.trees.walking import TreeWalker
 from blockstore_cli.files.objects import missing_names_error
 from blockstore_cli.output import ProgressLine, confirm, format_table, print_notice, print_result
 from blockstore_cli.settings import example, settings
@@ -127,7 +125,7 @@ def du(address: str, summarize: bool) -> None:
     with settings().open() as store:
         tree, tree_path, _ = open_argument(store, argument)
         root_stat = tree.stat(tree_path.path)
-        scan = partial(tree._scan, TreeWalker())
+        scan = create_lister(tree)
         entries = scan(tree_path.path) if stat.S_ISDIR(root_stat.st_mode) else []
         sums: list[tuple[str, int, int]] = []
         for entry in entries:

@@ -220,7 +220,7 @@ def test_unavailable_is_not_reported_as_missing(fs, folder, volume, monkeypatch)
     def silent(*args, **kwargs):
         raise Unavailable("Nobody answers.")
 
-    for method in ("stat", "list", "scandir", "_scan", "get", "read_many"):
+    for method in ("stat", "list", "scandir", "_list_ahead", "get", "read_many"):
         monkeypatch.setattr(blockstore.Bucket, method, silent, raising=False)
         monkeypatch.setattr(blockstore.FileTree, method, silent, raising=False)
     for query in (fs.exists, fs.isfile, fs.isdir, fs.find, lambda path: fs.glob(f"{path}/*")):

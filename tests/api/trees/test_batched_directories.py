@@ -104,7 +104,9 @@ def test_walker_lists_a_tree_that_grew_in_random_order(tree):
         else:
             tree.write(path, b"")
     walker = TreeWalker()
-    assert list(list_all(lambda path: tree._scan(walker, path), "/")) == list(list_all(tree.scandir, "/"))
+    assert list(list_all(lambda path: tree._list_ahead(walker, path), "/")) == list(
+        list_all(tree.scandir, "/")
+    )
 
 
 @pytest.mark.parametrize("moved", ["/d", "/d/b"])
@@ -112,22 +114,22 @@ def test_walker_does_not_read_ahead_into_a_moved_directory(tree, monkeypatch, mo
     for name in "ab":
         tree.mkdir(f"/d/{name}", parents=True)
     walker = TreeWalker()
-    tree._scan(walker, "/d")
+    tree._list_ahead(walker, "/d")
     walker.expire()
     tree.rename(moved, "/elsewhere")
     tree.mkdir("/d/a", parents=True, exist_ok=True)
-    tree._scan(walker, "/d/a")
+    tree._list_ahead(walker, "/d/a")
     with pytest.raises(FileNotFoundError):
-        tree._scan(walker, "/d/b")
+        tree._list_ahead(walker, "/d/b")
 
 
 def test_old_listing_is_not_used(tree, monkeypatch):
     tree.mkdir("/d/a", parents=True)
     walker = TreeWalker()
-    tree._scan(walker, "/d")
+    tree._list_ahead(walker, "/d")
     tree.write("/d/a/new", b"")
     monkeypatch.setattr(walking, "FRESH_SECONDS", 0)
-    assert [entry.name for entry in tree._scan(walker, "/d/a")] == ["new"]
+    assert [entry.name for entry in tree._list_ahead(walker, "/d/a")] == ["new"]
 
 
 @pytest.mark.parametrize(

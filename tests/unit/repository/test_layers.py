@@ -16,7 +16,7 @@ from tests.support.sources import COMMAND, LIBRARY, assert_no_offenders, outline
 
 LAYERS = (
     "errors", "error_codes", "ids", "config", "version", "metrics", "bounded_cache", "public",
-    "backoff", "formatting", "arguments", "portability", "text_file",
+    "backoff", "formatting", "grouping", "arguments", "portability", "text_file",
     "schedules",
     "runtime", "runtime.machine", "runtime.loop", "runtime.disk", "runtime.net", "runtime.http",
     "codec", "codec.files",
