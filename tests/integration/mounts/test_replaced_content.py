@@ -141,6 +141,7 @@ def test_descriptors_of_both_versions_share_locks_and_writes(tree, path, size):
         assert os.pread(descriptor, 4, 0) == expected
         expected = b"%04d" % turn
         os.pwrite(descriptor, expected, 0)
+        os.fsync(descriptor)  # The mount then takes the writer's pages for current.
         fcntl.flock(descriptor, fcntl.LOCK_UN)
     os.close(older)
     os.close(newer)
