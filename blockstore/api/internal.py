@@ -17,9 +17,11 @@ from blockstore.models.tree_rules import ResolvedPath as ResolvedPath
 
 if TYPE_CHECKING:
     from blockstore.api import blocking_tree
+    from blockstore.api.blocking_bucket import Bucket, Snapshot
     from blockstore.api.bridge import Bridge
     from blockstore.api.file_tree import FileTree
     from blockstore.api.store_methods.base import StoreBase, StoreResources
+    from blockstore.client.session import VolumeSession
     from blockstore.codec.messages import SnapshotRecord, VolumeView
     from blockstore.trees.client_state import TreeClientState
     from blockstore.trees.context import TreeContext
@@ -86,6 +88,13 @@ def client_state_of(tree: blocking_tree.FileTree) -> TreeClientState:
 def run_on_store[T](handle: BlockingHandle, work: Callable[[StoreResources], Coroutine[Any, Any, T]]) -> T:
     """Run `work` with the resources behind a blocking store or volume, and block until it returns."""
     return handle._bridge.run(lambda store: work(store._ready))
+
+
+def run_on_objects[T](
+    objects: Bucket | Snapshot, work: Callable[[VolumeSession, int], Coroutine[Any, Any, T]]
+) -> T:
+    """Run `work` with the session of a blocking bucket or snapshot, and the sequence that it shows or 0."""
+    return objects._run_in_session(lambda session: work(session, objects._at))
 
 
 def check_in_scope(handle: BlockingHandle, name: str) -> None:

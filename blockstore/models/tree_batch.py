@@ -8,10 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from blockstore.codec.messages import ABSENT, ADD, KeyMutation
+from blockstore.codec.messages import ABSENT, ADD, SET, KeyMutation
 from blockstore.config import BATCH_KEYS_MAX
 from blockstore.models.tree import (
+    CTIME,
     LINKS,
+    MTIME,
     SIZE,
     WRITES,
     Inode,
@@ -39,6 +41,7 @@ class TreeBatch:
         self._new: dict[int, Inode] = {}  # The directories that this batch creates.
         self._new_counts: dict[int, tuple[int, int]] = {}  # Their entries and links.
         self._counts: dict[int, tuple[int, int]] = {}  # The change of other directories' entries and links.
+        self._mtimes: dict[int, int] = {}
 
     @property
     def is_full(self) -> bool:
@@ -68,8 +71,24 @@ class TreeBatch:
             key, encode_inode(inode), expected=ABSENT, source=source, at=at
         )
 
+    def overwrite(self, key: bytes, sequence: int, inode: Inode, value: bytes) -> None:
+        """Give a file that is stored only in its entry another inode and value."""
+        self._change.put(key, inode, value, sequence)
+
+    def replace(self, parent: int, key: bytes, sequence: int, old: Inode, new: Inode, value: bytes) -> None:
+        """Give the name of a file that has no other one, and is not open, to a new file."""
+        self._change.retires_names |= old.is_link
+        keep_as_orphan(self._change, key, old, self._now)
+        self.overwrite(key, sequence, new, value)
+        self._count(parent, 0, 0)
+
+    def set_mtime(self, directory: int, mtime: int) -> None:
+        """Give an existing directory this mtime, whatever else the batch does in it."""
+        self._mtimes[directory] = mtime
+
     def remove_file(self, parent: int, key: bytes, sequence: int, inode: Inode) -> None:
         """Remove a file that has one name and is not open."""
+        self._change.retires_names |= inode.is_link
         self._change.drop(key, sequence)
         keep_as_orphan(self._change, key, inode, self._now)
         self._count(parent, -1, 0)
@@ -103,6 +122,8 @@ class TreeBatch:
                 change.take(inode_key(ino), inode_key(ino), ((SIZE, ADD, n_entries), (LINKS, ADD, n_links)))
             else:
                 change.touch(ino, self._now, n_entries, n_links)
+        for ino, mtime in self._mtimes.items():  # The owner applies a key's numbers in their order.
+            change.take(inode_key(ino), inode_key(ino), ((MTIME, SET, mtime), (CTIME, SET, self._now)))
         return change
 
     def _add_name(self, parent: int, name: bytes, inode: Inode) -> bytes:

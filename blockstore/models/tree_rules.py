@@ -230,6 +230,13 @@ def create(resolved: ResolvedPath, user: PosixUser, inode: Inode, value: bytes, 
     return change
 
 
+def with_new_content(inode: Inode, size: int, data: int, now: int) -> Inode:
+    """Return a file's inode after its content was replaced atomically by that under the number `data`."""
+    return inode._replace(
+        size=size, mtime=now, ctime=now, writes=inode.writes + 1, data=data, has_blocks=False
+    )
+
+
 def make_directory(resolved: ResolvedPath, user: PosixUser, inode: Inode, now: int) -> TreeTransaction:
     """Check the rules for mkdir and return the transaction that creates the directory."""
     _check_new(resolved, user)

@@ -18,10 +18,11 @@ from blockstore.codec.messages import ANY, KeyWrite, WriteMany
 from blockstore.config import BATCH_BYTES_MAX, BATCH_KEYS_MAX, INLINE_BYTES_MAX, OPERATION_SECONDS
 from blockstore.errors import Corrupt, InvalidRequest, NotFound, PreconditionFailed
 from blockstore.grouping import split_into_groups
-from blockstore.models.bucket import encode_meta, info_of, key_of, with_origin
+from blockstore.models.bucket import encode_meta, key_of, sequence_of_etag, with_origin
 from blockstore.models.copy_origin import object_version
 from blockstore.objects.copying import PAIRS_MAX, copy_keys
 from blockstore.objects.reading import ReadMethods
+from blockstore.objects.small_objects import fetch_small_objects
 from blockstore.sync.object_transfer import (
     WritableBucket,
     is_missing_object,
@@ -29,7 +30,6 @@ from blockstore.sync.object_transfer import (
     run_with_async_bucket,
 )
 from blockstore.sync.reporting import ProgressReporter
-from blockstore.trees.storage import fetch_values
 
 GROUPS_IN_FLIGHT = 2
 """One group is read while another is stored."""
@@ -132,18 +132,15 @@ class PrefixCopy(NamedTuple):
         if not isinstance(session, VolumeSession):
             return names
         keys = [key_of(self.source_prefix + name) for name in names]
-        results = await session.look_up_many(
-            keys, [(0, INLINE_BYTES_MAX)] * len(keys), at, OPERATION_SECONDS, len(keys), want_meta=True
-        )
-        values = await fetch_values(session, results, at, OPERATION_SECONDS)
+        results = await fetch_small_objects(session, keys, at, OPERATION_SECONDS)
         copies, deletions, rest = list[SmallCopy](), list[KeyWrite](), list[str]()
-        for name, key, result, data in zip(names, keys, results, values, strict=True):
-            if result is None or result.size != len(data):
+        for name, key, result in zip(names, keys, results, strict=True):
+            if result is None:
                 rest.append(name)
                 continue
-            info = info_of(key, result.sequence, result.meta, result.size, result.crc)
+            info, data = result
             copies.append(SmallCopy(self.target_prefix + name, data, info.metadata, object_version(info)))
-            deletions.append(KeyWrite(key, None, 0, 0, result.sequence))
+            deletions.append(KeyWrite(key, None, 0, 0, sequence_of_etag(info.etag)))
         await put_copies(self.bucket, copies)
         if self.moves and deletions:
             await session.request(WriteMany(tuple(deletions)), OPERATION_SECONDS)

@@ -21,7 +21,7 @@ from typing import BinaryIO, Protocol
 
 from blockstore.devices.sparse_file import read_stream
 from blockstore.errors import FileChanged
-from blockstore.models.tree import XATTR_BYTES_MAX, clamp_time
+from blockstore.models.tree import SPAN_BYTES, XATTR_BYTES_MAX, clamp_time
 from blockstore.models.tree_acls import ACL_NAMES, plan_xattr_copy
 from blockstore.models.tree_rules import check_xattrs
 from blockstore.portability import ENOATTR, get_xattr, list_xattrs
@@ -198,6 +198,10 @@ class _TreeUpload:
         if previous is not None and self._replaces and not previous.is_dir():
             self._tree.unlink(path)
             previous = None
+        existed = previous is not None and previous.is_dir()
+        set_attributes = partial(
+            upload_attributes, self._tree, source, path, self._on_skipped, keeps_acls=existed
+        )
         if previous is None:
             self.batch.add_directory(source, path)
             self.fill(source, children, path, {})
@@ -208,15 +212,18 @@ class _TreeUpload:
                 raise exists_error(path) from None
             is_same = self.fill(source, children, path, existing)
             self._advance(1, 0)
-            if is_same and _has_attributes(previous, source):
+            status = os.stat(source)
+            mtime = status.st_mtime_ns
+            if mtime == clamp_time(mtime) and _has_permissions(previous, source, status):
                 _report_macos_acl(source, self._on_skipped)
+                if not is_same or previous.stat().st_mtime_ns != mtime:
+                    self.batch.restore_mtime(source, path, mtime, set_attributes)
                 return
-        existed = previous is not None and previous.is_dir()
         self.batch.finish_directory(
             source,
             path,
             lambda: _build_entry(source, source, os.stat(source), b"", self._on_skipped),
-            partial(upload_attributes, self._tree, source, path, self._on_skipped, keeps_acls=existed),
+            set_attributes,
         )
 
     @contextmanager
@@ -233,50 +240,85 @@ class _TreeUpload:
             self._on_skipped(path, error)
 
     def _copy(self, entry: os.DirEntry[str], path: str, previous: TreeEntry | None) -> bool:
-        """Upload, replace or hard-link one entry, or queue a new small one. Return True if it is current."""
-        status, batch, is_current = entry.stat(follow_symlinks=False), self.batch, False
+        """Upload, replace or hard-link one entry, or queue a small one. Return True if it is current."""
+        status = entry.stat(follow_symlinks=False)
         identity = status.st_dev, status.st_ino
         if (first := self._hard_link_paths.get(identity)) is not None:
-            batch.flush()
-        if previous is not None:
-            is_current = self._is_current(previous, entry.path, status, first)
-            is_current = is_current and not self._is_retargeted(entry, previous)
-            if (
-                is_current and self._replaces and previous.stat().st_nlink > 1
-            ):  # The source may have split it.
-                is_current = self._link_sources.setdefault(previous.inode(), identity) == identity
-            if not is_current:
-                if not self._replaces:
-                    batch.flush()
-                    raise exists_error(path)
-                is_same_type = stat.S_IFMT(previous.stat().st_mode) == stat.S_IFMT(status.st_mode)
-                acls = _read_kept_acls(entry.path, previous.xattrs) if is_same_type else {}
-                self._replace(entry, path, status, first, acls)
-            else:
-                _report_macos_acl(entry.path, self._on_skipped)
-                if self._replaces:
-                    self._update_attributes(entry, path, status, previous)
-                else:
-                    self._report_missing_xattrs(entry.path, previous)
-            self._advance(1, status.st_size if stat.S_ISREG(status.st_mode) else 0)
+            self.batch.flush()
+        is_current = previous is not None and self._keep(entry, path, status, previous, first)
+        if is_current:
+            self._advance(1, _count_bytes(status))
+        elif previous is not None:
+            self._queue_or_replace(entry, path, status, previous, first)
         elif first is not None:
             self._tree.link(first, path)
             self._advance(1, 0)
-        elif stat.S_ISREG(status.st_mode):
-            with open(entry.path, "rb", 0, opener=open_regular) as file:
-                origin = self.records.clock.read_version(file.fileno())
-                content = read_small(file)
-                if content is None:
-                    batch.flush()
-                    self._advance(1, self._copy_file(file, path))
-                else:
-                    new = _build_entry(file.fileno(), entry.path, *content, self._on_skipped)
-                    batch.add(entry.path, path, new._replace(origin=origin))
+        elif (new := self._read_small_entry(entry, status)) is not None:
+            self.batch.add(entry.path, path, new)
         else:
-            batch.add(entry.path, path, self._build_special_entry(entry, status))
+            self.batch.flush()
+            with open(entry.path, "rb", 0, opener=open_regular) as file:
+                self._advance(1, self._copy_file(file, path))
         if status.st_nlink > 1:
             self._hard_link_paths[identity] = path
         return is_current
+
+    def _keep(
+        self,
+        entry: os.DirEntry[str],
+        path: str,
+        status: os.stat_result,
+        previous: TreeEntry,
+        first: str | None,
+    ) -> bool:
+        """Update or check the attributes of an existing entry, or return False if its content differs."""
+        if not self._is_current(previous, entry.path, status, first) or self._is_retargeted(entry, previous):
+            return False
+        if self._replaces and previous.stat().st_nlink > 1:  # The source may have split the link.
+            identity = status.st_dev, status.st_ino
+            if self._link_sources.setdefault(previous.inode(), identity) != identity:
+                return False
+        _report_macos_acl(entry.path, self._on_skipped)
+        if self._replaces:
+            self._update_attributes(entry, path, status, previous)
+        else:
+            self._report_missing_xattrs(entry.path, previous)
+        return True
+
+    def _queue_or_replace(
+        self,
+        entry: os.DirEntry[str],
+        path: str,
+        status: os.stat_result,
+        previous: TreeEntry,
+        first: str | None,
+    ) -> None:
+        """Replace an entry that differs, or raise `FileExistsError` if this copy must not."""
+        if not self._replaces:
+            self.batch.flush()
+            raise exists_error(path)
+        stored = previous.stat()
+        is_same_type = stat.S_IFMT(stored.st_mode) == stat.S_IFMT(status.st_mode)
+        acls = _read_kept_acls(entry.path, previous.xattrs) if is_same_type else {}
+        replace = partial(self._replace, entry, path, status, first, acls)
+        is_plain = stored.st_nlink == 1 and stored.st_size <= SPAN_BYTES and not previous.is_dir()
+        if is_plain and first is None and not acls and (new := self._read_small_entry(entry, status)):
+            self.batch.add_replacement(entry.path, path, new, replace)
+        else:
+            replace()
+            self._advance(1, _count_bytes(status))
+
+    def _read_small_entry(self, entry: os.DirEntry[str], status: os.stat_result) -> NewTreeEntry | None:
+        """Build the tree entry with its content, or return None for a file that is too large for a batch."""
+        if not stat.S_ISREG(status.st_mode):
+            return self._build_special_entry(entry, status)
+        if status.st_size > SPAN_BYTES:
+            return None
+        with open(entry.path, "rb", 0, opener=open_regular) as file:
+            origin = self.records.clock.read_version(file.fileno())
+            if (content := read_small(file)) is None:
+                return None
+            return _build_entry(file.fileno(), entry.path, *content, self._on_skipped)._replace(origin=origin)
 
     def _copy_file(self, file: BinaryIO, path: str, acls: Mapping[str, bytes] = {}) -> int:
         return copy_file(
@@ -364,6 +406,10 @@ class _TreeUpload:
         if not may_be_up_to_date(existing.stat(), status.st_mode, status.st_size, status.st_mtime_ns):
             return False
         return self._comparison.has_same_content(existing, source, status)
+
+
+def _count_bytes(status: os.stat_result) -> int:
+    return status.st_size if stat.S_ISREG(status.st_mode) else 0
 
 
 def copy_file(
@@ -481,14 +527,13 @@ def _can_store(xattrs: Mapping[str, bytes], path: str, on_left_out: OnSkipped) -
     return True
 
 
-def _has_attributes(existing: TreeEntry, source: str) -> bool:
-    """Return True if a tree directory is known to have the attributes of the local directory `source`."""
-    stored, local, errors = existing.stat(), os.stat(source), list[object]()
+def _has_permissions(existing: TreeEntry, source: str, local: os.stat_result) -> bool:
+    """Return True if a tree directory is known to have the mode, owner and xattrs of `source`."""
+    stored, errors = existing.stat(), list[object]()
     xattrs = _xattrs(source, source, lambda _, error: errors.append(error))
     xattrs |= _read_kept_acls(source, existing.xattrs)
-    return (stored.st_mode, stored.st_uid, stored.st_gid, stored.st_mtime_ns) == (
-        local.st_mode, local.st_uid, local.st_gid, clamp_time(local.st_mtime_ns)
-    ) and existing.xattrs == xattrs and not errors  # fmt: skip
+    has_mode = (stored.st_mode, stored.st_uid, stored.st_gid) == (local.st_mode, local.st_uid, local.st_gid)
+    return has_mode and existing.xattrs == xattrs and not errors
 
 
 def upload_attributes(

@@ -18,7 +18,7 @@ from blockstore.models.tree import clamp_time
 from blockstore.models.tree_rules import DEPTH_MAX
 from blockstore.sync.callbacks import OnProgress
 from blockstore.sync.extraneous import with_parents
-from blockstore.trees.atomic_write import NewTreeEntry
+from blockstore.trees.atomic_write import ExistingFile, NewTreeEntry
 from blockstore.trees.batch_write import EntryGroup, new_entry
 
 UNFINISHED_DIRECTORY_MODE = stat.S_IFDIR | 0o700
@@ -54,6 +54,7 @@ class UploadBatch:
         self._on_created, self._skip_on_error = on_created, skip_on_error
         self._group = EntryGroup()
         self._sources: dict[str, str] = {}  # The local path of each queued entry.
+        self._replacements: dict[str, Callable[[], object]] = {}
         self._actions: list[tuple[str, Callable[[], object], bool]] = []  # True if the commit replaces it.
         self._failed: set[str] = set()  # The local directories that could not be created in the tree.
 
@@ -64,6 +65,13 @@ class UploadBatch:
             self.flush()
             self._group.try_add(new)
         self._sources[new.name] = source
+
+    def add_replacement(
+        self, source: str, path: str, new: NewTreeEntry, replace: Callable[[], object]
+    ) -> None:
+        """Queue a copy that replaces an existing file. If the commit is refused, `replace` runs instead."""
+        self.add(source, path, new._replace(existing=ExistingFile.REPLACE))
+        self._replacements[self._name_of(path)] = replace
 
     def add_directory(self, source: str, path: str) -> None:
         self.add(source, path, new_entry("", UNFINISHED_DIRECTORY_MODE))
@@ -78,6 +86,13 @@ class UploadBatch:
         if not self._group.entries or len(self._actions) >= ACTIONS_MAX:
             self.flush()
 
+    def restore_mtime(self, source: str, path: str, mtime: int, set_attributes: Callable[[], object]) -> None:
+        """Set an existing directory's mtime with or after its entries, or else call `set_attributes`."""
+        self.add(
+            source, path, new_entry("", stat.S_IFDIR)._replace(mtime=mtime, existing=ExistingFile.SET_MTIME)
+        )
+        self._actions.append((source, set_attributes, True))
+
     def is_omitted(self, source: str) -> bool:
         """Return True if `source` is or lies in a directory whose failure has been reported."""
         return bool(self._failed) and not self._failed.isdisjoint(with_parents(source))
@@ -86,8 +101,11 @@ class UploadBatch:
         """Create the queued entries, report them, and finish the directories that they complete."""
         entries, sources, actions = list(self._group.entries.values()), self._sources, self._actions
         self._group, self._sources, self._actions = EntryGroup(), {}, []
+        replacements, self._replacements = self._replacements, {}
         is_committed = True
-        if wanted := [new for new in entries if not self.is_omitted(sources[new.name])]:
+        wanted = [new for new in entries if not self.is_omitted(sources[new.name])]
+        copies = [new for new in wanted if new.existing is not ExistingFile.SET_MTIME]
+        if wanted:
             try:
                 self._tree._create_many(self._target or "/", wanted)
             except BlockStoreError:
@@ -95,9 +113,14 @@ class UploadBatch:
             except OSError:
                 is_committed = False
             else:
-                self._on_created(len(wanted), sum(len(new.data) for new in wanted))
-        for new in () if is_committed else wanted:
-            self._create_separately(sources[new.name], new)
+                self._on_created(len(copies), sum(len(new.data) for new in copies))
+        for new in () if is_committed else copies:
+            if new.name not in replacements:
+                self._create_separately(sources[new.name], new)
+                continue
+            with self._skip_on_error(sources[new.name]):
+                replacements[new.name]()
+                self._on_created(1, len(new.data))
         for source, action, is_included in actions:
             if not (is_included and is_committed) and not self.is_omitted(source):
                 with self._skip_on_error(source):

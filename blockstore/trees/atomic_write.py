@@ -11,6 +11,7 @@ import stat
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from enum import Enum, auto
 from types import TracebackType
 from typing import Any, NamedTuple, Self
 
@@ -33,6 +34,18 @@ FILE_MODE = 0o644
 UNDO_SECONDS = 3.0
 
 
+class ExistingFile(Enum):
+    """What a batch does with what already has the name of a new entry."""
+
+    REFUSE = auto()
+    OVERWRITE = auto()
+    """Keep its inode and attributes, as `write` does."""
+    REPLACE = auto()
+    """Remove it, as a rename does."""
+    SET_MTIME = auto()
+    """The entry is a directory that must exist, and gets only its mtime."""
+
+
 class NewTreeEntry(NamedTuple):
     """A directory entry to create, with its attributes."""
 
@@ -47,6 +60,7 @@ class NewTreeEntry(NamedTuple):
     data: bytes  # The content of a file of up to 1 MiB, or the target of a symbolic link.
     origin: bytes = b""  # The version of the local file from which a regular file is copied.
     inherits: bool = False  # Take the owner, times and ACLs from the user, the clock and the directory.
+    existing: ExistingFile = ExistingFile.REFUSE
 
 
 class StagedContent(NamedTuple):

@@ -6,6 +6,7 @@ symbolic links, large files and hard-linked files are read individually.
 
 from __future__ import annotations
 
+import os
 import stat
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -13,8 +14,9 @@ from contextlib import suppress
 from blockstore.client.reads.batch_read import FetchedVersion
 from blockstore.client.timeouts import TimeLimit
 from blockstore.errors import PreconditionFailed
-from blockstore.models.tree import SPAN_BYTES, Inode, decode_inode
+from blockstore.models.tree import SPAN_BYTES, Inode, decode_inode, entry_key
 from blockstore.models.tree_rules import READ, check_access
+from blockstore.trees.batch_resolution import resolve_directories
 from blockstore.trees.context import TreeContext, walk_path
 from blockstore.trees.file_io import read_path
 from blockstore.trees.metadata import TreeEntry, find_entry_key
@@ -90,6 +92,21 @@ async def read_small_files(
             folder, _, name = entries[index].path.rpartition("/")
             files[index] = TreeEntry(folder, name, inode), value.ljust(inode.size, b"\0")
     return files
+
+
+async def read_small_paths(
+    tree: TreeContext, names: Sequence[str], timeout: TimeLimit
+) -> list[tuple[TreeEntry, bytes] | None]:
+    """Read small files like `read_small_files`, by their normalized paths without the leading slash."""
+    places = [name.rpartition("/")[::2] for name in names]
+    folders = await resolve_directories(tree, "/", (folder for folder, _ in places), timeout)
+    entries = [
+        TreeEntry(
+            folders[folder].path, name, Inode(0, 0), entry_key(folders[folder].inode.ino, os.fsencode(name))
+        )
+        for folder, name in places
+    ]
+    return await read_small_files(tree, entries, timeout)
 
 
 async def _resolve_cached(tree: TreeContext, path: str, timeout: TimeLimit) -> CachedPath | None:

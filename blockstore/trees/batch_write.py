@@ -9,16 +9,16 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 
+from blockstore.client.reads.batch_read import FetchedVersion
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import ABSENT
 from blockstore.config import BATCH_BYTES_MAX, INLINE_BYTES_MAX
 from blockstore.ids import MiB
 from blockstore.models import tree_rules as rules
-from blockstore.models.tree import NAME_BYTES_MAX, PATH_BYTES_MAX, Inode, entry_key
+from blockstore.models.tree import NAME_BYTES_MAX, PATH_BYTES_MAX, Inode, decode_inode, entry_key
 from blockstore.models.tree_batch import KEYS_MAX, TreeBatch
 from blockstore.models.tree_rules import (
     DEPTH_MAX,
-    SEARCH,
     WRITE,
     PosixUser,
     ResolvedPath,
@@ -26,8 +26,10 @@ from blockstore.models.tree_rules import (
     check_access,
     refuse,
 )
-from blockstore.trees.atomic_write import NewTreeEntry, with_origin
-from blockstore.trees.context import TreeContext, allocate_number, apply_change, resolve_existing
+from blockstore.trees.atomic_write import ExistingFile, NewTreeEntry, with_origin
+from blockstore.trees.batch_resolution import resolve_directories
+from blockstore.trees.context import TreeContext, allocate_number, apply_change
+from blockstore.trees.metadata import INODES_PER_REQUEST
 from blockstore.trees.storage import BATCH_RESERVE_BYTES
 
 LARGE_BYTES_MAX = 8 * MiB
@@ -65,10 +67,13 @@ class EntryGroup:
             or self._n_large_bytes + n_large > LARGE_BYTES_MAX
         ):
             return False
-        self._n_keys += 0 if new.name in self.entries else 1 + is_directory
+        if new.name not in self.entries:  # A replaced file may become an orphan, which takes two keys.
+            self._n_keys += 3 if new.existing is ExistingFile.REPLACE else 1 + is_directory
         self._n_inline_bytes += n_inline
         self._n_large_bytes += n_large
         self.entries[new.name] = new
+        if new.existing is ExistingFile.SET_MTIME:
+            self._parents.add(new.name)
         while parent not in self.entries and parent not in self._parents:
             self._parents.add(parent)
             parent = parent.rpartition("/")[0]
@@ -95,7 +100,7 @@ async def create_entries(
     A new directory has the times that its entry gives, although the same commit fills it.
 
     Raises:
-        OSError: One of the entries exists or is refused. Nothing was created.
+        OSError: An entry is refused, or one of its name exists and must stay. Nothing was created.
     """
     numbers = [await allocate_number(tree, timeout) for _ in entries]
     await apply_change(tree, partial(_plan_creation, tree, folder, entries, numbers, timeout), timeout)
@@ -105,48 +110,70 @@ async def _plan_creation(
     tree: TreeContext, folder: str, entries: Sequence[NewTreeEntry], numbers: list[int], timeout: TimeLimit
 ) -> TreeTransaction:
     now, top = time.time_ns(), folder.rstrip("/")
-    batch = TreeBatch(now)
-    parents: dict[str, tuple[Inode, int]] = {}  # With their depths. That of the root is 1.
-    existing_parents: set[str] = set()
-    to_check: dict[bytes, str] = {}
-    for new, number in zip(entries, numbers, strict=True):
-        parent_name, _, text = new.name.rpartition("/")
-        if parent_name not in parents:
-            parent_path = f"{top}/{parent_name}" if parent_name else folder
-            parents[parent_name] = await _resolve_parent(tree, parent_path, batch, timeout)
-            existing_parents.add(parent_name)
-        (parent, depth), name, path = parents[parent_name], os.fsencode(text), f"{top}/{new.name}"
-        is_too_deep = stat.S_ISDIR(new.mode) and depth > DEPTH_MAX
-        if is_too_deep or len(name) > NAME_BYTES_MAX or len(os.fsencode(path)) > PATH_BYTES_MAX:
-            refuse(errno.ENAMETOOLONG, path)
-        if name in (b"", b".", b"..") or b"\0" in name:
-            refuse(errno.EINVAL, path)
+    batch, timed = TreeBatch(now), [new for new in entries if new.existing is ExistingFile.SET_MTIME]
+    entries = [new for new in entries if new.existing is not ExistingFile.SET_MTIME]
+    new_directories = {new.name for new in entries if stat.S_ISDIR(new.mode)}
+    for new in (*entries, *timed):
+        for name in new.name.split("/"):
+            _check_name(os.fsencode(name), f"{top}/{new.name}")
+    touched = {new.name.rpartition("/")[0] for new in entries} - new_directories
+    resolved = await resolve_directories(tree, folder, [*touched, *(new.name for new in timed)], timeout)
+    for directory in resolved.values():
+        batch.require(directory.chain)
+    for parent_name in touched:
+        check_access(resolved[parent_name].inode, tree.who, WRITE, resolved[parent_name].path)
+    # The depth of the root is 1.
+    parents = {name: (resolved[name].inode, len(resolved[name].chain) + 1) for name in touched}
+    keys: dict[str, bytes] = {}  # Those of the entries in existing directories.
+    for new in entries:
+        parent_name, _, name_text = new.name.rpartition("/")
+        if parent_name in touched:
+            keys[new.name] = entry_key(parents[parent_name][0].ino, os.fsencode(name_text))
+    results = await tree.session.look_up_many(
+        list(keys.values()), [(0, 0)] * len(keys), 0, timeout, INODES_PER_REQUEST, want_meta=True
+    )
+    existing = dict(zip(keys, results, strict=True))
+    for new, number in zip(entries, numbers, strict=False):
+        parent_name, _, name_text = new.name.rpartition("/")
+        (parent, depth), path = parents[parent_name], f"{top}/{new.name}"
         inode = _build_inode(new, number, parent, tree.who, path, now)
-        batch.create(parent.ino, name, inode, new.data)
+        if (stored := existing.get(new.name)) is not None:
+            _add_replacement(tree, batch, new, inode, parent, keys[new.name], stored, path)
+            continue
         if inode.is_directory:
+            if depth > DEPTH_MAX:
+                refuse(errno.ENAMETOOLONG, path)
             parents[new.name] = inode, depth + 1
-        if parent_name in existing_parents:
-            to_check[entry_key(parent.ino, name)] = path
-    results = await tree.session.look_up_many(list(to_check), [(0, 0)] * len(to_check), 0, timeout, 250)
-    for path, result in zip(to_check.values(), results, strict=True):
-        if result is not None:
-            refuse(errno.EEXIST, path)
+        batch.create(parent.ino, os.fsencode(name_text), inode, new.data)
+    for new in timed:
+        directory, times = resolved[new.name], (new.atime, new.mtime)
+        inode = rules.with_attributes(directory.inode, tree.who, now, directory.path, times=times)
+        batch.set_mtime(inode.ino, inode.mtime)
     return batch.finish()
 
 
-async def _resolve_parent(
-    tree: TreeContext, path: str, batch: TreeBatch, timeout: TimeLimit
-) -> tuple[Inode, int]:
-    """Return an existing directory and its depth, and make the batch conditional on its path."""
-    arrival, directory = await resolve_existing(tree, path, timeout)
-    if not directory.is_directory:
-        refuse(errno.ENOTDIR, path)
-    check_access(directory, tree.who, WRITE | SEARCH, path)
-    spot = arrival.spot
-    batch.require(spot.chain)
-    if spot.name:
-        batch.require([(spot.key, spot.entry)])
-    return directory, len(spot.directories) + 1 if spot.name else 1
+def _check_name(name: bytes, path: str) -> None:
+    if len(name) > NAME_BYTES_MAX or len(os.fsencode(path)) > PATH_BYTES_MAX:
+        refuse(errno.ENAMETOOLONG, path)
+    if name in (b"", b".", b"..") or b"\0" in name:
+        refuse(errno.EINVAL, path)
+
+
+def _add_replacement(
+    tree: TreeContext, batch: TreeBatch, new: NewTreeEntry, inode: Inode, parent: Inode, key: bytes,
+    stored: FetchedVersion, path: str,
+) -> None:  # fmt: skip
+    """Put `inode` in the place of a stored entry, or raise EEXIST if that needs a commit of its own."""
+    old = decode_inode(stored.meta, path)
+    is_plain = not (old.is_elsewhere or old.has_parts or inode.is_directory or tree.names.open.get(old.ino))
+    if is_plain and new.existing is ExistingFile.REPLACE and rules.may_remove(parent, old, tree.who):
+        batch.replace(parent.ino, key, stored.sequence, old, inode, new.data)
+    elif is_plain and new.existing is ExistingFile.OVERWRITE and stat.S_ISREG(old.mode):
+        check_access(old, tree.who, WRITE, path)
+        inode = rules.with_new_content(old, inode.size, inode.data, inode.ctime)
+        batch.overwrite(key, stored.sequence, inode, new.data)
+    else:
+        refuse(errno.EEXIST, path)
 
 
 def _build_inode(

@@ -99,10 +99,7 @@ async def write_path(
         check_access(inode, tree.who, WRITE, path)
         ino, change = inode.ino, TreeTransaction()
         change.rely_on(spot)
-        new = inode._replace(
-            size=len(content), mtime=now, ctime=now, writes=inode.writes + 1,
-            data=number or await allocate_number(tree, timeout), has_blocks=False,
-        )  # fmt: skip
+        new = rules.with_new_content(inode, len(content), number or await allocate_number(tree, timeout), now)
         change.put(spot.inode_key, new, first, spot.version)
         if inode.has_parts:
             change.orphans.append(inode)

@@ -107,7 +107,7 @@ class TreeWalker:
     async def scandir(self, tree: TreeContext, path: str, timeout: TimeLimit) -> list[TreeEntry]:
         """List a directory like `list_directory`."""
         for _ in range(LOOKUP_ATTEMPTS_MAX):
-            directory = self._by_path.pop(path, None) or await _resolve_directory(tree, path, timeout)
+            directory = self._by_path.pop(path, None) or await resolve_directory(tree, path, timeout)
             page = await self.fetch_page(tree, directory, timeout, is_atomic=True)
             entries: list[TreeEntry] = []
             while page is not None:
@@ -269,16 +269,21 @@ class TreeWalker:
     async def _fetch_inodes(
         self, tree: TreeContext, keys: Sequence[bytes], timeout: TimeLimit
     ) -> dict[bytes, tuple[int, Inode]]:
-        """Return the sequence and inode of each key that exists."""
-        results = await tree.session.look_up_many(
-            keys, [(0, 0)] * len(keys), tree.at, timeout, INODES_PER_REQUEST, want_meta=True
-        )
-        inodes: dict[bytes, tuple[int, Inode]] = {}
-        for key, result in zip(keys, results, strict=True):
-            if result is not None:
-                inodes[key] = result.sequence, decode_inode(result.meta, "an inode")
-                self._last_change = max(self._last_change, result.changed)
+        inodes, last_change = await fetch_inodes(tree, keys, timeout)
+        self._last_change = max(self._last_change, last_change)
         return inodes
+
+
+async def fetch_inodes(
+    tree: TreeContext, keys: Sequence[bytes], timeout: TimeLimit
+) -> tuple[dict[bytes, tuple[int, Inode]], int]:
+    """Return the sequence and inode of each key that exists, and a sequence that the volume has reached."""
+    results = await tree.session.look_up_many(
+        keys, [(0, 0)] * len(keys), tree.at, timeout, INODES_PER_REQUEST, want_meta=True
+    )
+    stored = {key: result for key, result in zip(keys, results, strict=True) if result is not None}
+    inodes = {key: (result.sequence, decode_inode(result.meta, "an inode")) for key, result in stored.items()}
+    return inodes, max((result.changed for result in stored.values()), default=0)
 
 
 def _directory_of(key: bytes) -> int:
@@ -290,7 +295,8 @@ def _read_clock(tree: TreeContext) -> float:
     return 0.0 if tree.at else tree.session.cluster.caller.now()
 
 
-async def _resolve_directory(tree: TreeContext, path: str, timeout: TimeLimit) -> WalkedDirectory:
+async def resolve_directory(tree: TreeContext, path: str, timeout: TimeLimit) -> WalkedDirectory:
+    """Resolve a path, following symbolic links, and raise `OSError` unless it is a directory."""
     arrival, inode = await resolve_existing(tree, path, timeout)
     if not inode.is_directory:
         refuse(errno.ENOTDIR, path)

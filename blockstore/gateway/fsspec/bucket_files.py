@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Coroutine, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from itertools import islice
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from itertools import batched, islice
 from typing import Any, BinaryIO, cast
 
 from blockstore.api.blocking_bucket import Bucket, Snapshot
-from blockstore.api.internal import run_on_store, view_of
+from blockstore.api.internal import run_on_objects, run_on_store, view_of
 from blockstore.config import BATCH_BYTES_MAX, BATCH_KEYS_MAX, INLINE_BYTES_MAX, OPERATION_SECONDS
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, PreconditionFailed
 from blockstore.gateway.fsspec.empty_directories import EmptyDirectories
@@ -31,9 +31,10 @@ from blockstore.models.bucket import (
     key_of,
 )
 from blockstore.models.object_history import VersionId
-from blockstore.objects.copying import copy_keys
+from blockstore.objects.copying import PAIRS_MAX, copy_keys
 from blockstore.objects.file_uploads import FileUploads
 from blockstore.objects.object_file import FILE_BUFFER_BYTES
+from blockstore.objects.small_objects import fetch_small_objects
 from blockstore.trees.atomic_write import NewTreeEntry
 
 
@@ -135,6 +136,21 @@ class BucketFiles:
             not_found_error(self._path(name)) if value is None else value
             for (name, _, _), value in zip(wanted, values, strict=True)
         ]
+
+    def read_small(self, names: Sequence[str]) -> list[FileContent | None]:
+        keys = [key_of(name) for name in names]
+        results = run_on_objects(
+            self._objects, lambda session, at: fetch_small_objects(session, keys, at, OPERATION_SECONDS)
+        )
+        return [
+            result
+            and FileContent(result[0].name, result[1], metadata=result[0].metadata, etag=result[0].etag)
+            for result in results
+        ]
+
+    def find_files(self, directories: Sequence[str]) -> set[str]:
+        values = self._objects.read_many([(name, 0, 0) for name in directories], missing_ok=True)
+        return {name for name, value in zip(directories, values, strict=True) if value is not None}
 
     def open(self, name: str) -> RawReadFile:
         file = self._objects.open(name)
@@ -266,17 +282,22 @@ class BucketFiles:
         if not recursive:
             self._bucket.delete_many(names)
 
-    def remove_version(self, name: str, etag: str) -> None:
-        """Delete the object only if it still has `etag`."""
-        with suppress(PreconditionFailed, NotFound):
-            self._bucket.delete(name, if_etag=etag)
+    def remove_versions(self, etags: Mapping[str, str]) -> None:
+        for names in batched(etags, PAIRS_MAX, strict=False):
+            try:
+                with self._bucket.batch() as batch:
+                    for name in names:
+                        batch.delete(name, if_etag=etags[name])
+            except PreconditionFailed, NotFound:
+                for name in names if len(names) > 1 else ():
+                    self.remove_versions({name: etags[name]})
 
     def prune_directory(self, name: str) -> None:
         """Delete the directory marker `name/` that other tools write, if the directory is otherwise empty."""
         self._forget_directories([name])
         match list(islice(self._bucket.list(_directory_prefix(name)), 2)):
             case [marker] if marker.name == _directory_prefix(name) and not marker.size:
-                self.remove_version(marker.name, marker.etag)
+                self.remove_versions({marker.name: marker.etag})
 
     def make_directory(self, name: str, *, exist_ok: bool) -> None:
         """Do nothing, because a directory appears with its first object."""

@@ -10,10 +10,16 @@ from __future__ import annotations
 
 import errno
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from blockstore.gateway.fsspec.pair_groups import copy_in_groups
+from blockstore.gateway.fsspec.pair_groups import (
+    are_independent,
+    copy_in_groups,
+    find_volumes,
+    read_sources,
+    split_by_size,
+)
 from blockstore.gateway.fsspec.paths import PathPair, PathPairing, check_collisions, order_pairs, parents_of
 from blockstore.gateway.fsspec.volume_files import Info, VolumeFiles, not_found_error, os_error
 
@@ -46,9 +52,12 @@ class MoveOperation:
             source, target = self._resolve(pair.source), self._resolve(pair.target)
             target.files.make_directory_like(target.name, source.files.fetch_attributes(source.name))
         n_targets = Counter(pair.source for pair in files)
-        for pair in copy_in_groups(
+        remaining = copy_in_groups(
             files, lambda volume, names: self._resolve(volume).files.try_copy_group(names, moves=True)
-        ):
+        )
+        if are_independent([PathPair(*map(self._normalize, pair)) for pair in files]):
+            remaining = self._move_small_objects(remaining, pairing.sources)
+        for pair in remaining:
             n_targets[pair.source] -= 1
             self._move_file(pair, keep_source=n_targets[pair.source] > 0)
         targets = {self._normalize(pair.target) for pair in directories}
@@ -117,6 +126,26 @@ class MoveOperation:
             raise OSError(errno.EINVAL, "A file cannot be moved both onto itself and to another path")
         return [normalized[pair] for pair in ordered if pair.source not in stays]
 
+    def _move_small_objects(
+        self, pairs: Iterable[PathPair], listed: Mapping[str, Info]
+    ) -> Iterator[PathPair]:
+        """Move consecutive small objects to another volume together, and yield the other pairs."""
+        for group in split_by_size(pairs, listed):
+            source, target = (self._resolve(path).files for path in group[0])
+            is_batched = (
+                find_volumes(group) is not None and source is not target and not source.has_directories
+            )
+            contents = read_sources(source, group) if is_batched else {}
+            if contents:
+                target.put(
+                    [
+                        content._replace(name=self._resolve(pair.target).name)
+                        for pair, content in contents.items()
+                    ]
+                )
+                source.remove_versions({content.name: content.etag for content in contents.values()})
+            yield from (pair for pair in group if pair not in contents)
+
     def _move_file(self, pair: PathPair, *, keep_source: bool) -> None:
         """Rename a file within its volume, or copy it and delete it unless `keep_source`."""
         source, target = self._resolve(pair.source), self._resolve(pair.target)
@@ -129,7 +158,7 @@ class MoveOperation:
         with source.files.open_version(source.name) as (content, version):
             target.files.put([content._replace(name=target.name)])
         if not keep_source:
-            source.files.remove_version(source.name, version)
+            source.files.remove_versions({source.name: version})
 
 
 class _Location(NamedTuple):

@@ -14,7 +14,7 @@ from typing import Any
 
 from blockstore.config import BATCH_KEYS_MAX, INLINE_BYTES_MAX
 from blockstore.errors import InvalidRequest
-from blockstore.gateway.fsspec.paths import LINK_WITHIN_DEPTH, LocalFiles, PathPair, is_single
+from blockstore.gateway.fsspec.paths import LINK_WITHIN_DEPTH, LocalFiles, PathPair, is_single, parents_of
 from blockstore.gateway.fsspec.volume_files import FileContent, Info
 from blockstore.ids import KiB, MiB
 from blockstore.sync.output_file import open_output
@@ -57,15 +57,22 @@ def upload(
 
     `template` holds the mode and the metadata of batched files. If it is None, no files are batched.
     """
-    stored_sizes = dict[int, int]()
+    stored_sizes, created = (
+        dict[int, int](),
+        set[str](),
+    )  # The last batch, and the directories that it needed.
     callback.set_size(len(pairs))
     for index, (source, target) in enumerate(callback.wrap(pairs)):
         with callback.branched(source, target) as child:
             if template is not None and not stored_sizes:
                 stored_sizes = _upload_batch(fs, pairs, index, template)
+                if stored_sizes:
+                    created = {
+                        parent for stored in stored_sizes for parent in parents_of(pairs[stored].target)
+                    }
             if index in stored_sizes:
                 _report_file(child, stored_sizes.pop(index))
-            else:
+            elif target not in created or not os.path.isdir(source):
                 fs.put_file(source, target, callback=child, **options)
 
 

@@ -11,7 +11,7 @@ import os
 import posixpath
 import stat
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import groupby
@@ -28,7 +28,9 @@ from blockstore.ids import KiB, MiB
 from blockstore.models.tree import SPAN_BYTES, Inode
 from blockstore.models.tree_acls import inherit_acls, plan_xattr_copy
 from blockstore.models.tree_rules import check_xattrs
-from blockstore.trees.atomic_write import FILE_MODE, AtomicFileWriter, NewTreeEntry
+from blockstore.trees.atomic_write import FILE_MODE, AtomicFileWriter, ExistingFile, NewTreeEntry
+from blockstore.trees.batch_read import read_small_paths
+from blockstore.trees.batch_resolution import resolve_directories
 from blockstore.trees.batch_write import create_entries, new_entry, split_entries
 from blockstore.trees.metadata import MISSING_PATH_ERRNOS, TreeEntry, list_if_present
 from blockstore.trees.namespace import DIRECTORY_MODE
@@ -145,6 +147,19 @@ class TreeFiles:
         half = len(wanted) // 2
         return self.read_many(wanted[:half]) + self.read_many(wanted[half:])
 
+    def read_small(self, names: Sequence[str]) -> list[FileContent | None]:
+        """Read the regular files among `names`, with their `user.` attributes as metadata."""
+        if any(name != self.normalize(name) for name in names):
+            return [None] * len(names)
+        results = run_on_tree(self._tree, lambda tree: read_small_paths(tree, names, OPERATION_SECONDS))
+        return [
+            None if result is None else FileContent(name, result[1], metadata=from_xattrs(result[0].xattrs))
+            for name, result in zip(names, results, strict=True)
+        ]
+
+    def find_files(self, directories: Sequence[str]) -> set[str]:
+        return set()
+
     def open(self, name: str) -> RawReadFile:
         raw: Any = self._tree.open(f"/{name}", "rb", buffering=0)
         return RawReadFile(cast("io.RawIOBase", raw), self._describe(name, raw.stat()), BUFFER_BYTES)
@@ -188,13 +203,13 @@ class TreeFiles:
         return file
 
     def put(self, contents: Sequence[FileContent]) -> None:
-        """Write the files in order, creating missing directories. New small files share commits."""
+        """Write the files in order, creating missing directories. Small files share commits."""
         if len({content.name for content in contents}) < max(2, len(contents)):
             runs = [(False, list(contents))]
         else:
             runs = [(is_small, list(run)) for is_small, run in groupby(contents, self._fits_batch)]
         for is_small, run in runs:
-            for content in self._create_small(run) if is_small else run:
+            for content in self._write_small(run) if is_small else run:
                 self._put_one(content)
 
     def _fits_batch(self, content: FileContent) -> bool:
@@ -202,25 +217,31 @@ class TreeFiles:
         is_plain = not content.metadata and not content.attributes
         return is_small and is_plain and content.name == self.normalize(content.name)
 
-    def _create_small(self, contents: Sequence[FileContent]) -> Iterator[FileContent]:
-        """Create the files in groups, and yield those of a refused group, for example because one exists."""
+    def _write_small(self, contents: Sequence[FileContent]) -> Iterator[FileContent]:
+        """Write the files in groups, and yield those of a refused group, such as one with a hard link."""
         by_name = {content.name: content for content in contents}
-        is_missing: dict[str, bool] = {"": False}
+        folders = {name.rpartition("/")[0] for name in by_name}
+        resolve = partial(resolve_directories, folder="/", names=folders, timeout=OPERATION_SECONDS)
+        try:
+            present = set(run_on_tree(self._tree, partial(resolve, missing_ok=True)))
+        except BlockStoreError:
+            raise
+        except OSError:
+            yield from contents
+            return
 
         def plan(name: str) -> Iterator[NewTreeEntry]:
             """Yield the missing directories on the way to `name`."""
-            if (folder := name.rpartition("/")[0]) not in is_missing:
+            if (folder := name.rpartition("/")[0]) not in present:
                 yield from plan(folder)
-                parent = folder.rpartition("/")[0]
-                is_missing[folder] = is_missing[parent] or not self._tree.exists(f"/{folder}")
-                if is_missing[folder] and folder not in by_name:
+                present.add(folder)
+                if folder not in by_name:
                     yield new_entry(folder, stat.S_IFDIR | DIRECTORY_MODE)
 
-        entries = [
-            new
-            for name, content in by_name.items()
-            for new in (*plan(name), new_entry(name, stat.S_IFREG | FILE_MODE, cast("bytes", content.data)))
-        ]
+        entries: list[NewTreeEntry] = []
+        for name, content in by_name.items():
+            new = new_entry(name, stat.S_IFREG | FILE_MODE, cast("bytes", content.data))
+            entries += [*plan(name), new if content.is_new else new._replace(existing=ExistingFile.OVERWRITE)]
         for group in split_entries(entries):
             try:
                 run_on_tree(
@@ -315,10 +336,10 @@ class TreeFiles:
             else:
                 self.remove([entry.name for entry in self._tree.scandir("/")], recursive=True)
 
-    def remove_version(self, name: str, etag: str) -> None:
-        """Unlink the file only if it still has `etag`."""
-        with suppress(PreconditionFailed, FileNotFoundError):
-            self._tree.unlink(f"/{name}", if_etag=etag)
+    def remove_versions(self, etags: Mapping[str, str]) -> None:
+        for name, etag in etags.items():
+            with suppress(PreconditionFailed, FileNotFoundError):
+                self._tree.unlink(f"/{name}", if_etag=etag)
 
     def prune_directory(self, name: str) -> None:
         """Remove the directory if it exists and is empty."""

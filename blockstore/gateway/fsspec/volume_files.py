@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import io
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, BinaryIO, NamedTuple, Protocol
 
@@ -28,6 +28,8 @@ class FileContent(NamedTuple):
     metadata: dict[str, str] | None = None
     attributes: NewTreeEntry | None = None
     """The mode, owner, times and extended attributes of a file that is moved out of a tree."""
+    etag: str = ""
+    """The version of an object that `read_small` has read."""
 
 
 class RawReadFile(NamedTuple):
@@ -68,6 +70,14 @@ class VolumeFiles(Protocol):
         """Read the ranges in order, with an error in place of each name that is not a file."""
         ...
 
+    def read_small(self, names: Sequence[str]) -> list[FileContent | None]:
+        """Read small files in order to copy them. None marks one that needs `open_content`."""
+        ...
+
+    def find_files(self, directories: Sequence[str]) -> set[str]:
+        """Return the names of directories that also name a file, as they can in a bucket."""
+        ...
+
     def open(self, name: str) -> RawReadFile: ...
 
     def open_content(self, name: str) -> AbstractContextManager[FileContent]:
@@ -75,7 +85,7 @@ class VolumeFiles(Protocol):
         ...
 
     def open_version(self, name: str) -> AbstractContextManager[tuple[FileContent, str]]:
-        """Open a file in order to move it, and yield its content and the etag for `remove_version`.
+        """Open a file in order to move it, and yield its content and the etag for `remove_versions`.
 
         Reading returns the bytes of that version or raises PreconditionFailed.
         """
@@ -101,8 +111,8 @@ class VolumeFiles(Protocol):
 
     def remove(self, names: Sequence[str], *, recursive: bool) -> None: ...
 
-    def remove_version(self, name: str, etag: str) -> None:
-        """Delete a file if it still has this etag, and otherwise do nothing."""
+    def remove_versions(self, etags: Mapping[str, str]) -> None:
+        """Delete each named file if it still has its etag, and otherwise leave it."""
         ...
 
     def prune_directory(self, name: str) -> None:

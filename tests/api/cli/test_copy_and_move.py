@@ -333,7 +333,7 @@ def test_corrupt_object_fails_copy_even_with_skip(
     async def fail_group(*arguments):
         raise Corrupt("A fragment", "disk 1")
 
-    monkeypatch.setattr(object_groups, "fetch_values", fail_group)
+    monkeypatch.setattr(object_groups, "fetch_small_objects", fail_group)
     monkeypatch.setattr(bucket_directions, "copy_object", copy_object)
     for name in ("a", "bad", "c"):
         bucket.put(name, b"x")

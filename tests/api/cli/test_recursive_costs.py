@@ -1,5 +1,6 @@
 """A recursive command or fsspec call takes few requests, however its 400 small files are spread."""
 
+import shutil
 from collections import Counter
 
 import fsspec
@@ -104,23 +105,72 @@ def test_grouped_copies_obey_the_quota(store, fs, source):
     assert len(read_prefix(bucket, "c/")) == 30
 
 
-def test_fsspec_in_a_bucket(store, fs, cheaply):
+def test_changed_files_are_replaced_together(command, store, source, tmp_path, cheaply):
+    tree, changed = store.create_file_tree("replaced"), shutil.copytree(source, tmp_path / "changed")
+    command("fs", "cp", changed, "replaced:/a")
+    for name in CONTENTS:
+        (changed / name).write_bytes(b"changed")
+    cheaply(
+        command, "fs", "cp", "--replace", changed, "replaced:/a", requests_max=150
+    )  # A commit has at most 50 directories.
+    assert tree.read_many(f"/a/{name}" for name in CONTENTS) == [b"changed"] * N_FILES
+    assert tree.stat("/a/00/000").st_mtime_ns == (changed / "00/000").stat().st_mtime_ns
+    assert tree.check() == ([], 0)
+
+
+@pytest.mark.parametrize("first", ["bucket", "file_tree"])
+@pytest.mark.parametrize("second", [None, "bucket", "file_tree"])
+def test_fsspec_copies(store, fs, source, cheaply, first, second):
+    here = f"from-{first}-{second}".replace("_", "-").lower()
+    there = f"{here}-to" if second else here
+    getattr(store, f"create_{first}")(here)
+    if second:
+        getattr(store, f"create_{second}")(there)
+    cheaply(fs.put, str(source), f"{here}/a", recursive=True)
+    cheaply(fs.copy, f"{here}/a", f"{there}/b", recursive=True)
+    assert cheaply(fs.find, f"{there}/b") == [f"{there}/b/{name}" for name in CONTENTS]
+    assert fs.cat([f"{there}/b/{name}" for name in CONTENTS]) == {
+        f"{there}/b/{name}": content for name, content in CONTENTS.items()
+    }
+    cheaply(fs.rm, f"{there}/b", recursive=True)
+    assert not fs.exists(f"{there}/b")
+
+
+def test_fsspec_copies_an_object_that_has_the_name_of_a_directory(store, fs):
+    bucket = store.create_bucket("twins")
+    contents = {"d": b"file", "d/x": b"1", "d/y": b"2"}
+    bucket.put_many({f"a/{name}": content for name, content in contents.items()})
+    fs.copy("twins/a", "twins/b", recursive=True)
+    assert read_prefix(bucket, "b/") == contents
+
+
+def test_fsspec_moves_objects(store, fs, cheaply):
     bucket = store.create_bucket("objects")
     contents = {name.replace("/", "-"): content for name, content in CONTENTS.items()}
     cheaply(fs.pipe, {f"objects/a/{name}": content for name, content in contents.items()})
-    cheaply(fs.copy, "objects/a", "objects/b", recursive=True)
-    cheaply(fs.mv, "objects/b", "objects/c", recursive=True)
-    assert read_prefix(bucket, "a/") == read_prefix(bucket, "c/") == contents
-    assert read_prefix(bucket, "b/") == {}
+    cheaply(fs.mv, "objects/a", "objects/b", recursive=True)
+    assert (read_prefix(bucket, "a/"), read_prefix(bucket, "b/")) == ({}, contents)
+    other, tree = store.create_bucket("other"), store.create_file_tree("last")
+    cheaply(fs.mv, "objects/b", "other/c", recursive=True)
+    assert (read_prefix(bucket, ""), read_prefix(other, "c/")) == ({}, contents)
+    cheaply(fs.mv, "other/c", "last/d", recursive=True)
+    assert read_prefix(other, "") == {}
+    assert tree.read_many(f"/d/{name}" for name in contents) == list(contents.values())
 
 
-def test_fsspec_in_a_tree(store, fs, cheaply):
+def test_fsspec_overwrites_in_a_tree_as_write_does(store, fs, cheaply):
     tree = store.create_file_tree("files")
-    cheaply(fs.pipe, {f"files/a/{name}": content for name, content in CONTENTS.items()})
-    assert cheaply(fs.find, "files/a") == [f"files/a/{name}" for name in CONTENTS]
-    fs.pipe({"files/a/new/f": b"new", "files/a/00/000/f": b"replaced"})
-    assert tree.read_many(["/a/new/f", "/a/00/000/f", "/a/19/399/f"]) == [b"new", b"replaced", b"399"]
-    assert tree.stat("/a/19/399/f").st_mode == tree.stat("/a/new/f").st_mode
-    assert tree.stat("/a/19/399").st_mode == tree.stat("/a/new").st_mode
-    cheaply(fs.rm, "files/a", recursive=True)
-    assert (tree.listdir("/"), tree.check()) == ([], ([], 0))
+    cheaply(fs.pipe, {f"files/a/{number}": b"old" for number in range(N_FILES)})
+    tree.write("/single", b"")
+    assert tree.stat("/a/0").st_mode == tree.stat("/single").st_mode
+    tree.set_attributes("/a/0", mode=0o600)
+    before = tree.stat("/a/0")
+    cheaply(fs.pipe, {f"files/a/{number}": b"new" for number in range(N_FILES)})
+    assert (tree.stat("/a/0").st_ino, tree.stat("/a/0").st_mode) == (before.st_ino, before.st_mode)
+    tree.link("/a/1", "/link")
+    tree.symlink("/single", "/a/symlink")
+    fs.pipe({"files/a/0": b"0", "files/a/1": b"1", "files/a/symlink": b"2"})
+    assert tree.read_many(["/a/0", "/link", "/single", "/a/2"]) == [b"0", b"1", b"2", b"new"]
+    with pytest.raises(FileExistsError):
+        fs.pipe({"files/a/free": b"", "files/a/2": b"lost"}, mode="create")
+    assert (tree.read("/a/2"), tree.check()) == (b"new", ([], 0))

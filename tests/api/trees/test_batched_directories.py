@@ -234,3 +234,37 @@ def test_entries_with_large_attributes_are_copied(tree):
         tree._create_many("/a", group)
     copy_inside(tree, "/a", "/b")
     assert [entry.xattrs for entry in tree.scandir("/b")] == [xattrs] * 150
+
+
+@pytest.mark.parametrize("seed", [5, 6])
+def test_replacing_upload_leaves_the_new_state_and_no_garbage(tree, tmp_path, request, seed):
+    if seed % 2:
+        request.getfixturevalue("small_batches")
+    source, rng = tmp_path / "in", random.Random(seed)
+    grow_locally(source, seed)
+    tree.copy_in(source, "/a")
+    snapshot, before = tree.snapshot("before"), describe_local(source)
+    for path in sorted(source.rglob("*")):
+        if not path.is_dir() and rng.random() < 0.7:
+            path.unlink()
+            if rng.random() < 0.2:
+                path.symlink_to("elsewhere")
+            else:
+                path.write_bytes(rng.randbytes(rng.choice([1, 1, 200_000])))
+    assert tree.copy_in(source, "/a", replace=True).names == len(before) - 1
+    assert tree.check() == ([], 0)
+    for name, view, expected in (("old", snapshot, before), ("new", tree, describe_local(source))):
+        view.copy_out("/a", tmp_path / name)
+        assert describe_local(tmp_path / name) == expected
+
+
+def test_replacing_upload_keeps_an_open_file_readable(tree, tmp_path):
+    for name in "ab":
+        (tmp_path / name).write_bytes(b"old")
+    tree.copy_in(tmp_path, "/d")
+    for name in "ab":
+        (tmp_path / name).write_bytes(b"newer")
+    with tree.open("/d/a", "rb", buffering=0) as file:
+        assert tree.copy_in(tmp_path, "/d", replace=True).names == 2
+        assert file.read() == b"old"
+    assert tree.read_many(["/d/a", "/d/b"]) == [b"newer"] * 2

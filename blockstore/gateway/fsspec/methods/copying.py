@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from itertools import chain
 from typing import Any
@@ -11,7 +12,13 @@ from blockstore.gateway.fsspec.metadata import check_metadata, without_binary_va
 from blockstore.gateway.fsspec.methods.writing import FileWriteMethods
 from blockstore.gateway.fsspec.moving import MoveOperation
 from blockstore.gateway.fsspec.options import warn_of_unknown_options
-from blockstore.gateway.fsspec.pair_groups import copy_in_groups
+from blockstore.gateway.fsspec.pair_groups import (
+    are_independent,
+    copy_in_groups,
+    find_volumes,
+    read_sources,
+    split_by_size,
+)
 from blockstore.gateway.fsspec.paths import (
     PathPair,
     PathPairing,
@@ -22,10 +29,11 @@ from blockstore.gateway.fsspec.paths import (
     is_single,
     order_pairs,
     pair_lists,
+    parents_of,
     split_pattern,
 )
 from blockstore.gateway.fsspec.versions import refuse_version
-from blockstore.gateway.fsspec.volume_files import FileContent, VolumeFiles, os_error
+from blockstore.gateway.fsspec.volume_files import FileContent, Info, VolumeFiles, os_error
 
 
 class FileCopyMethods(FileWriteMethods):
@@ -65,14 +73,50 @@ class FileCopyMethods(FileWriteMethods):
             pairing = self._pair(self._paths, path1, path2, recursive, maxdepth, missing_ok=skips_missing)
         self._refuse_pending([pair.target for pair in pairing.pairs], literal=True)
         directories, files = self._order_copies(pairing)
-        for source, target in chain(
-            directories, files if options else copy_in_groups(files, self._try_group)
-        ):
+        remaining: Iterable[PathPair] = files
+        if not options and are_independent([PathPair(*map(self._normalize, pair)) for pair in files]):
+            directories = directories if skips_missing else self._omit_implied(directories, files)
+            remaining = self._copy_small(copy_in_groups(files, self._try_group), pairing.sources)
+        for source, target in chain(directories, remaining):
             try:
                 self.cp_file(source, target, **options)
             except FileNotFoundError:
                 if not skips_missing or self.exists(source):  # then it is the target volume that is missing
                     raise
+
+    def _omit_implied(self, directories: Sequence[PathPair], files: Sequence[PathPair]) -> list[PathPair]:
+        """Omit the directories that their files will create. The first one in a volume may create that."""
+        parents = {parent for pair in files for parent in parents_of(pair.target)}
+        firsts = {indices[0] for indices in group_by_volume([pair.target for pair in directories]).values()}
+        implied = [
+            pair.source for index, pair in enumerate(directories)
+            if pair.target in parents and index not in firsts and "/" in pair.source
+        ]  # fmt: skip
+        omitted = set(implied)
+        for volume, indices in group_by_volume(implied).items():
+            names = [implied[index].partition("/")[2] for index in indices]
+            objects = self._run_on_volume(volume, lambda files, _, names=names: files.find_files(names))  # type: ignore[misc]
+            omitted.difference_update(f"{volume}/{name}" for name in objects)
+        return [pair for pair in directories if pair.source not in omitted or pair.target not in parents]
+
+    def _copy_small(self, pairs: Iterable[PathPair], listed: Mapping[str, Info]) -> Iterator[PathPair]:
+        """Copy consecutive small files together through this client, and yield the other pairs."""
+        for group in split_by_size(pairs, listed):
+            contents = self._read_group(group)
+            self.put_contents([(pair.target, content) for pair, content in contents.items()])
+            yield from (pair for pair in group if pair not in contents)
+
+    def _read_group(self, group: Sequence[PathPair]) -> dict[PathPair, FileContent]:
+        """Read the sources that can be copied together. A single copy reports any error of the others."""
+        if (volumes := find_volumes(group)) is None:
+            return {}
+        contents = self._run_on_volume(volumes[0], lambda files, _: read_sources(files, group))
+        if not contents or self._change(volumes[1], lambda files, _: files.has_directories):
+            return contents
+        return {
+            pair: content._replace(metadata=without_binary_values(content.metadata or {}))
+            for pair, content in contents.items()
+        }
 
     def _try_group(self, volume: str, names: list[tuple[str, str]]) -> bool:
         return self._change(volume, lambda files, _: files.try_copy_group(names, moves=False))
