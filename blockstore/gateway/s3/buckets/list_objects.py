@@ -140,8 +140,8 @@ def _common_elements(call: S3Request, page: S3ListingPage, per_object: str) -> l
     for key, entry in page.entries:
         if entry is not None:
             modified, content = describe_content(entry, stamp_of(entry) if entry.stamp and is_live else None)
-            date = leaf("LastModified", modified)
-            parts.append(tag("Contents", leaf("Key", encode_name(name_of(key))), date, content, per_object))
+            name, date = leaf("Key", encode_name(name_of(key))), f"<LastModified>{modified}</LastModified>"
+            parts.append(f"<Contents>{name}{date}{content}{per_object}</Contents>")
     return parts + folder_elements(call, page)
 
 
