@@ -73,6 +73,7 @@ benchmarks: $(VENV)-benchmarks/installed
 cost: $(VENV)/installed
 	@$(BIN)/python -m benchmarks.cost $(COMMIT)
 	@$(BIN)/python -m benchmarks.workday
+	@$(BIN)/python -m benchmarks.directories --counts
 
 flow: $(VENV)/installed
 	@set -f; $(BIN)/python -m benchmarks.flow $(CASES)

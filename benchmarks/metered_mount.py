@@ -1,16 +1,19 @@
 """Runs the command line of any release, and answers each line of input with its CPU time and requests.
 
 This file is run by its path, because a release does not include it. `REDIRECTED_PORTS` may hold a JSON
-object that maps the ports of nodes to those of a proxy.
+object that maps the ports of nodes to those of a proxy. If `REQUESTS_FILE` is set, that file instead receives
+the requests at the exit.
 """
 
 from __future__ import annotations
 
+import atexit
 import json
 import os
 import threading
 import time
 from collections import Counter
+from pathlib import Path
 from typing import Any
 
 from blockstore.client.owner_session import OwnerSession
@@ -33,7 +36,10 @@ def main() -> None:
         connect_tcp = rpc_client.connect_tcp
         rpc_client.connect_tcp = lambda host, port: connect_tcp(host, ports[str(port)])
     OwnerSession.call = count_call
-    threading.Thread(target=report, daemon=True).start()
+    if path := os.environ.get("REQUESTS_FILE"):
+        atexit.register(lambda: Path(path).write_text(json.dumps(requests)))
+    else:
+        threading.Thread(target=report, daemon=True).start()
     command_line.main()
 
 
