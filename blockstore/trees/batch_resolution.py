@@ -1,14 +1,15 @@
-"""Resolving the paths of many directories with two requests for each level."""
+"""Resolving the paths of many directories with one request for each level."""
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Iterable
 from itertools import groupby
 
 from blockstore.client.timeouts import TimeLimit
 from blockstore.models.tree import entry_key, inode_key
-from blockstore.models.tree_rules import SEARCH, check_access
+from blockstore.models.tree_rules import SEARCH, check_access, refuse
 from blockstore.trees.context import TreeContext
 from blockstore.trees.walking import WalkedDirectory, fetch_inodes, resolve_directory
 
@@ -29,7 +30,7 @@ async def resolve_directories(
         while ancestor and ancestor not in wanted:
             wanted.add(ancestor)
             ancestor = ancestor.rpartition("/")[0]
-    resolved = {"": await _resolve_separately(tree, folder, timeout)}
+    resolved = {"": await resolve_directory(tree, folder, timeout)}
     for _, level in groupby(sorted(wanted, key=_count_slashes), _count_slashes):
         parents = {name: parent for name in level if (parent := resolved.get(name.rpartition("/")[0]))}
         keys = {
@@ -37,27 +38,25 @@ async def resolve_directories(
             for name, parent in parents.items()
         }
         entries, _ = await fetch_inodes(tree, list(keys.values()), timeout)
-        storage_keys = {
-            key: inode_key(inode.ino) for key, (_, inode) in entries.items() if inode.is_directory
-        }
-        inodes, _ = await fetch_inodes(tree, list(storage_keys.values()), timeout)
         for name, key in keys.items():
             path = f"{folder.rstrip('/')}/{name}"
-            if key in storage_keys and storage_keys[key] in inodes:
-                version, inode = inodes[storage_keys[key]]
-                check_access(inode, tree.who, SEARCH, path)
-                chain = (*parents[name].chain, (key, entries[key][0]))
-                resolved[name] = WalkedDirectory(path, inode, version, chain)
-            elif key in entries or not missing_ok:  # It is a symbolic link, or this reports the error.
-                resolved[name] = await _resolve_separately(tree, path, timeout)
+            sequence, reference = entries.get(key, (0, None))
+            if reference is not None and reference.is_directory:
+                resolved[name] = WalkedDirectory(path, reference, 0, (*parents[name].chain, (key, sequence)))
+            elif reference is not None or not missing_ok:  # It is a symbolic link, or this reports the error.
+                resolved[name] = await resolve_directory(tree, path, timeout)
+    storage_keys = [
+        inode_key(directory.inode.ino) for directory in resolved.values() if not directory.version
+    ]
+    inodes, _ = await fetch_inodes(tree, storage_keys, timeout)
+    for name, directory in resolved.items():
+        if not directory.version:
+            if (stored := inodes.get(inode_key(directory.inode.ino))) is None:
+                refuse(errno.ENOENT, directory.path)
+            resolved[name] = directory._replace(version=stored[0], inode=stored[1])
+        check_access(resolved[name].inode, tree.who, SEARCH, directory.path)
     return resolved
 
 
 def _count_slashes(name: str) -> int:
     return name.count("/")
-
-
-async def _resolve_separately(tree: TreeContext, path: str, timeout: TimeLimit) -> WalkedDirectory:
-    directory = await resolve_directory(tree, path, timeout)
-    check_access(directory.inode, tree.who, SEARCH, path)
-    return directory
