@@ -129,6 +129,8 @@ async def _plan_creation(
         parent_name, _, name_text = new.name.rpartition("/")
         if parent_name in touched:
             keys[new.name] = entry_key(parents[parent_name][0].ino, os.fsencode(name_text))
+    if len(set(keys.values())) < len(keys):  # Symbolic links lead two paths to one entry.
+        refuse(errno.EEXIST, folder)
     results = await tree.session.look_up_many(
         list(keys.values()), [(0, 0)] * len(keys), 0, timeout, INODES_PER_REQUEST, want_meta=True
     )

@@ -174,3 +174,11 @@ def test_fsspec_overwrites_in_a_tree_as_write_does(store, fs, cheaply):
     with pytest.raises(FileExistsError):
         fs.pipe({"files/a/free": b"", "files/a/2": b"lost"}, mode="create")
     assert (tree.read("/a/2"), tree.check()) == (b"new", ([], 0))
+
+
+def test_fsspec_writes_two_paths_of_one_file_in_their_order(store, fs):
+    tree = store.create_file_tree("aliased")
+    tree.mkdir("/d")
+    tree.symlink("d", "/link")
+    fs.pipe({"aliased/d/f": b"first", "aliased/link/f": b"second"})
+    assert (tree.read("/d/f"), tree.check()) == (b"second", ([], 0))
