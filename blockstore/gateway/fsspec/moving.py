@@ -139,7 +139,7 @@ class MoveOperation:
             if contents:
                 target.put(
                     [
-                        content._replace(name=self._resolve(pair.target).name)
+                        content._replace(name=self._resolve(pair.target).name, replaces_links=True)
                         for pair, content in contents.items()
                     ]
                 )
@@ -156,7 +156,7 @@ class MoveOperation:
                 raise not_found_error(pair.source)
             return
         with source.files.open_version(source.name) as (content, version):
-            target.files.put([content._replace(name=target.name)])
+            target.files.put([content._replace(name=target.name, replaces_links=True)])
         if not keep_source:
             source.files.remove_versions({source.name: version})
 

@@ -28,6 +28,7 @@ from blockstore.ids import KiB, MiB
 from blockstore.models.tree import SPAN_BYTES, Inode
 from blockstore.models.tree_acls import inherit_acls, plan_xattr_copy
 from blockstore.models.tree_rules import check_xattrs
+from blockstore.sync.download import new_temp_name
 from blockstore.trees.atomic_write import FILE_MODE, AtomicFileWriter, ExistingFile, NewTreeEntry
 from blockstore.trees.batch_read import read_small_paths
 from blockstore.trees.batch_resolution import resolve_directories
@@ -254,6 +255,9 @@ class TreeFiles:
 
     def _put_one(self, content: FileContent) -> None:
         name, data = content.name, content.data
+        if content.replaces_links and self._is_link(name):
+            self._put_and_rename(content)
+            return
         if content.metadata or content.attributes:
             self._put_with_attributes(content)
             return
@@ -269,6 +273,24 @@ class TreeFiles:
         except FileNotFoundError:
             self._make_parents(name)
             self._tree.write(f"/{name}", data, exclusive=content.is_new)
+
+    def _is_link(self, name: str) -> bool:
+        """Return True for a symbolic link, or for a file that has another name."""
+        try:
+            status = self._tree.stat(f"/{name}", follow_symlinks=False)
+        except FileNotFoundError, NotADirectoryError:
+            return False
+        return stat.S_ISLNK(status.st_mode) or (stat.S_ISREG(status.st_mode) and status.st_nlink > 1)
+
+    def _put_and_rename(self, content: FileContent) -> None:
+        temp_name = posixpath.join(posixpath.dirname(content.name), new_temp_name())
+        try:
+            self._put_one(content._replace(name=temp_name, is_new=True, replaces_links=False))
+            self._tree.rename(f"/{temp_name}", f"/{content.name}")
+        except BaseException:
+            with suppress(OSError):
+                self._tree.unlink(f"/{temp_name}")
+            raise
 
     def _put_with_attributes(self, content: FileContent) -> None:
         """Store a file of any size and its attributes in one change."""

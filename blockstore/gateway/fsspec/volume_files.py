@@ -30,6 +30,8 @@ class FileContent(NamedTuple):
     """The mode, owner, times and extended attributes of a file that is moved out of a tree."""
     etag: str = ""
     """The version of an object that `read_small` has read."""
+    replaces_links: bool = False
+    """If True, take the name of a hard or symbolic link, as a rename does, instead of writing through it."""
 
 
 class RawReadFile(NamedTuple):

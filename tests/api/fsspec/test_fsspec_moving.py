@@ -225,3 +225,14 @@ def test_unlink_with_an_outdated_etag_keeps_the_file(tree, has_second_name):
     assert tree.read("/a") == b"new"
     tree.unlink("/a", if_etag=tree.etag("/a"))
     assert not tree.exists("/a")
+
+
+@pytest.mark.parametrize("link", ["link", "symlink"])
+@pytest.mark.parametrize("size", [1, 200_000])
+def test_move_into_a_tree_replaces_links(fs, store, folder, link, size):
+    tree = store.create_file_tree(f"{folder.replace('/', '-')}-links")
+    tree.write("/a", b"old")
+    getattr(tree, link)("/a", "/b")
+    fs.pipe({f"{folder}/a": b"A" * size, f"{folder}/b": b"B" * size})
+    fs.mv(f"{folder}/*", f"{tree.name}/", recursive=True)
+    assert (tree.listdir("/"), tree.read_many(["/a", "/b"])) == (["a", "b"], [b"A" * size, b"B" * size])
