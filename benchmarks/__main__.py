@@ -43,6 +43,7 @@ SECTIONS = {
     "workday": "workday:measure",
     "environments": "environments:measure",
     "small_files": "small_files:measure",
+    "directories": "directories:measure",
     "s3_servers": "s3_servers:measure",
     "nbd": "nbd_rates:measure",
     "backups": "builtin:measure_backups",
@@ -50,7 +51,7 @@ SECTIONS = {
 }
 SUBSECTIONS = {
     "ceph_encrypted", "ceph_link", "ceph_aged", "growth", "shared_space", "scaling", "workday",
-    "environments", "backup_snapshots",
+    "environments", "directories", "backup_snapshots",
 }  # fmt: skip
 DIAGNOSTIC_COLUMNS = {
     "Slowest / fastest", "Control plane commits", "For idle volumes that did not move", "Volumes per node",
