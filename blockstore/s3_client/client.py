@@ -46,7 +46,7 @@ from blockstore.s3_client.responses import (
     parse_error_response,
 )
 from blockstore.s3_client.settings import S3Settings
-from blockstore.s3_client.transport import S3Transport, read_error_body
+from blockstore.s3_client.transport import S3Transport
 
 _STAND_IN_ENDPOINT: Final = "https://s3.invalid"
 _BUCKET_KEY_HEADER: Final = "x-amz-server-side-encryption-bucket-key-enabled"
@@ -240,7 +240,7 @@ class S3Client:
         response = self._transport.send(request)
         if response.status_code >= 300:
             region = response.headers.get("x-amz-bucket-region", "")
-            raise parse_error_response(response.status_code, read_error_body(response), region)
+            raise parse_error_response(response.status_code, response.content, region)
         response.expires = response.headers.pop("Expires", None)  # botocore drops and logs an invalid date.
         is_document = event_name.rpartition(".")[2] in _DOCUMENT_OPERATIONS
         return _DocumentResponse(response) if is_document else response

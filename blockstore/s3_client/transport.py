@@ -7,6 +7,7 @@ keepalive detects a dead connection sooner.
 
 from __future__ import annotations
 
+import http.client
 import ipaddress
 import os
 import socket
@@ -18,9 +19,9 @@ from email.errors import MissingHeaderBodySeparatorDefect
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+from botocore.awsrequest import AWSHTTPConnection, AWSHTTPConnectionPool
 from botocore.exceptions import BotoCoreError
 from botocore.httpsession import URLLib3Session
-from urllib3.exceptions import ProtocolError
 
 from blockstore.errors import InvalidRequest
 from blockstore.ids import KiB, MiB
@@ -91,6 +92,34 @@ class S3Transport:
             return self._pools[timeouts]
 
 
+class _PlainResponse(http.client.HTTPResponse):
+    """Accepts a reset as the end of an error body that has no length, and truncates a long one.
+
+    A server with TLS resets the connection after it has refused a request without TLS.
+    """
+
+    _n_read = 0
+
+    def read(self, amt: int | None = None) -> bytes:
+        if self.status < 300 or self.chunked or self.length is not None:
+            return super().read(amt)
+        data = b""
+        with suppress(ConnectionResetError):  # `read` would discard the bytes that precede the reset.
+            data = self.read1(min(amt or ERROR_BYTES_MAX, ERROR_BYTES_MAX - self._n_read))
+        self._n_read += len(data)
+        if not data:
+            self.close()
+        return data
+
+
+class _PlainConnection(AWSHTTPConnection):  # type: ignore[misc]
+    response_class = _PlainResponse
+
+
+class _PlainPool(AWSHTTPConnectionPool):  # type: ignore[misc]
+    ConnectionCls = _PlainConnection
+
+
 class _ConnectionPool(URLLib3Session):  # type: ignore[misc]
     """Also trusts the system's certificate authorities, which botocore alone ignores."""
 
@@ -110,6 +139,7 @@ class _ConnectionPool(URLLib3Session):  # type: ignore[misc]
             max_pool_connections=CONNECTIONS_MAX,
             socket_options=options,
         )
+        self._pool_classes_by_scheme["http"] = _PlainPool
 
     def _get_ssl_context(self) -> ssl.SSLContext:
         context: ssl.SSLContext = super()._get_ssl_context()
@@ -125,23 +155,6 @@ class _ConnectionPool(URLLib3Session):  # type: ignore[misc]
             if self._ca_text:
                 context.load_verify_locations(cadata=self._ca_text)
         return context
-
-
-def read_error_body(response: Any) -> bytes:
-    """Read the body of an error response, even if the server ends it by resetting the connection.
-
-    A server with TLS does that when it refuses a request without TLS.
-    """
-    if "Content-Length" in response.headers or "Transfer-Encoding" in response.headers:
-        return bytes(response.content)
-    body = bytearray()
-    with suppress(ProtocolError):
-        while len(body) < ERROR_BYTES_MAX and (
-            byte := response.raw.read(1)
-        ):  # A failing read returns nothing.
-            body += byte
-    response.raw.close()
-    return bytes(body)
 
 
 def _check_headers(response: Any) -> None:
