@@ -16,6 +16,7 @@ from functools import partial
 from typing import NamedTuple
 
 from blockstore.codec.files.fragment_file import (
+    LOG_START,
     SLOT_MAX,
     FragmentHeader,
     SlotState,
@@ -41,6 +42,7 @@ from blockstore.node.disk.reserved_slots import (
     has_original_reservation,
 )
 from blockstore.node.disk.slots import SPARES, SlotPool, slot_bytes_for
+from blockstore.node.disk.wiping import UnwipedSlots
 from blockstore.runtime.interfaces import DiskFile, DiskIo, FileWrite, Range
 
 log = logging.getLogger("blockstore.node")
@@ -93,6 +95,7 @@ class SlotFiles:
         self._is_creating_reserved = False
         self._waiting: dict[int, deque[_SlotRequest]] = {}
         self._n_removing = self._n_requests = 0
+        self.unwiped = UnwipedSlots()
         self._files: OrderedDict[int, DiskFile] = OrderedDict()
         self._closed = False
         self.is_gone = False
@@ -275,11 +278,12 @@ class SlotFiles:
         """Remove a slot that cannot get a free header, and report when that is durable."""
 
         def on_removed(error: BlockStoreError | None) -> None:
-            self._on_removed(partial(on_done, error), error)
+            self._on_removed(slot, partial(on_done, error), error)
 
         self.drop(slot)
         self.reserved.forget(slot)
         self._n_removing += 1
+        self.unwiped.add(slot)
         self._disk.submit_remove(file_name(slot), on_removed)
 
     # --- reserved slots
@@ -366,33 +370,51 @@ class SlotFiles:
     def free_allocated(self, header: FragmentHeader, file: DiskFile, on_freed: Callable[[], None]) -> None:
         """Release a durably freed slot that still has its fragment's allocation.
 
-        The slot joins the reserve if that is incomplete. Otherwise it is trimmed before it is reused. A file
+        The slot joins the reserve if that is incomplete. Otherwise it is trimmed. It is wiped before it can
+        be taken again, because a later wipe would destroy new data, and removed if the wipe fails. A file
         from before this start may be a short or older copy, so it is removed instead unless the disk is full:
         putting the right file back would overwrite the slot's next fragment.
         """
 
-        def on_trimmed() -> None:
+        def remove() -> None:
+            self.reserved.forget(header.slot)
+            self._remove(header, on_freed)
+
+        def on_wiped(is_reserved: bool, error: BlockStoreError | None) -> None:
+            self.reserved.n_allocating -= is_reserved
+            if error is not None:
+                if isinstance(error, DiskFailed):
+                    self._on_error(error)
+                remove()
+                return
             on_freed()
-            self.free(header)
+            self.unwiped.settle(header.slot, None)
+            (self.reserved.put if is_reserved else self.free)(header)
 
         def trim() -> None:
             self.reserved.forget(header.slot)
-            file.submit_trim(unused_ranges_when_free(header.slot_bytes), on_trimmed)
+            file.submit_trim(unused_ranges_when_free(header.slot_bytes), partial(wipe, False))
+
+        def wipe(is_reserved: bool) -> None:
+            if self._closed:
+                return  # The next start wipes it.
+            try:  # The cache may have closed `file`.
+                self.file(header.slot).submit_wipe(LOG_START, partial(on_wiped, is_reserved))
+            except BlockStoreError as error:
+                on_wiped(is_reserved, error)
 
         def on_room(error: BlockStoreError | None) -> None:
-            self.reserved.n_allocating -= 1
             if error is None:
-                on_freed()
-                self.reserved.put(header)
+                wipe(True)
             else:
+                self.reserved.n_allocating -= 1
                 trim()
 
         if self.reserved.should_reserve(header.slot_bytes):
             self.reserved.n_allocating += 1
             file.submit_allocate(RESERVED_RANGES, on_room)
         elif header.slot <= self.last_inherited and not self.is_full:
-            self.reserved.forget(header.slot)
-            self._remove(header, on_freed)
+            remove()
         else:
             trim()
 
@@ -486,11 +508,13 @@ class SlotFiles:
         """Start deleting a slot's file."""
         self.drop(header.slot)
         self._n_removing += 1
-        self._disk.submit_remove(file_name(header.slot), partial(self._on_removed, on_freed))
+        self.unwiped.add(header.slot)
+        self._disk.submit_remove(file_name(header.slot), partial(self._on_removed, header.slot, on_freed))
 
-    def _on_removed(self, on_freed: Callable[[], None], error: BlockStoreError | None) -> None:
+    def _on_removed(self, slot: int, on_freed: Callable[[], None], error: BlockStoreError | None) -> None:
         """Retry slot creation for waiting requests after a slot file was deleted."""
         self._n_removing -= 1
+        self.unwiped.settle(slot, error)
         on_freed()
         if error is not None:
             self._on_error(error)

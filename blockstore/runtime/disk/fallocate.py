@@ -1,4 +1,4 @@
-"""Preallocation and hole punching with `fallocate(2)`.
+"""Preallocation and hole punching with `fallocate(2)`, and finding the blocks that hold data.
 
 The C library is called directly, because Python offers only `posix_fallocate`. That cannot punch holes, and
 on file systems without preallocation it writes to every block, which would race with other writers.
@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from blockstore.portability import preallocate, punch_hole, sync_data
 
 BLOCK_BYTES = 4096
+SCAN_BYTES = 256 * 1024
 _UNSUPPORTED_ERRNOS = (errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL)
 
 
@@ -62,3 +63,20 @@ def trim(fd: int, start: int, end: int) -> None:
             punch_hole(fd, start, end - start)
         except OSError:
             return
+
+
+def read_nonzero_ranges(fd: int, start: int) -> Iterator[tuple[int, int]]:
+    """Yield ranges of at most `SCAN_BYTES` that cover all nonzero bytes from `start` on, and no hole."""
+    while True:
+        try:
+            start = os.lseek(fd, start, os.SEEK_DATA)
+        except OSError as error:
+            if error.errno == errno.ENXIO:  # Only a hole follows.
+                return
+            raise
+        content = os.pread(fd, min(SCAN_BYTES, os.lseek(fd, start, os.SEEK_HOLE) - start), start)
+        if not content:
+            return
+        if content != bytes(len(content)):
+            yield start, start + len(content)
+        start += len(content)

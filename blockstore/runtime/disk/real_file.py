@@ -35,7 +35,7 @@ from blockstore.portability import (
 from blockstore.runtime.disk.cached_reads import SLOW_READ_SECONDS, ReadCongestion
 from blockstore.runtime.disk.descriptors import SharedDescriptor, close_after_readers, close_quietly
 from blockstore.runtime.disk.direct_io import IOV_MAX, DirectIo, slice_buffers
-from blockstore.runtime.disk.fallocate import allocate_and_lengthen, trim
+from blockstore.runtime.disk.fallocate import SCAN_BYTES, allocate_and_lengthen, read_nonzero_ranges, trim
 from blockstore.runtime.disk.presence import DirectoryPresence, FilePresence
 from blockstore.runtime.disk_latency import LatencySamples
 from blockstore.runtime.interfaces import Buffer, FileWrite, Range
@@ -288,6 +288,18 @@ class RealFile:
         for start, end in ranges:
             trim(self._fd, start, end)
 
+    def wipe(self, start: int) -> None:
+        """Durably overwrite the nonzero bytes from `start` on."""
+        if writes := self._plan_wipe(start):
+            self.write(writes)
+
+    def _plan_wipe(self, start: int) -> list[FileWrite]:
+        zeros = memoryview(bytes(SCAN_BYTES))
+        try:
+            return [FileWrite(at, (zeros[: end - at],)) for at, end in read_nonzero_ranges(self._fd, start)]
+        except OSError as error:
+            raise self._disk.error_of(error, self._name) from error
+
     def allocated_bytes(self) -> int:
         """Return the disk space that the file occupies, or the last value if it cannot be queried."""
         if self._fd >= 0:
@@ -297,10 +309,16 @@ class RealFile:
 
     def submit_allocate(self, ranges: Sequence[Range], on_done: OnDone) -> None:
         """Queue `allocate` as a metadata job and report its result to `on_done`."""
+        self._submit_change(partial(self.allocate, ranges), on_done)
 
+    def submit_wipe(self, start: int, on_done: OnDone) -> None:
+        """Queue a wipe as a metadata job. It always syncs, which makes earlier trims durable."""
+        self._submit_change(lambda: self.write(self._plan_wipe(start)), on_done)
+
+    def _submit_change(self, change: Callable[[], None], on_done: OnDone) -> None:
         def work() -> Callable[[], None]:
             try:
-                self.allocate(ranges)
+                change()
             except BlockStoreError as error:
                 return partial(on_done, error)
             return partial(on_done, None)
