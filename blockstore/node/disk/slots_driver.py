@@ -41,8 +41,7 @@ from blockstore.node.disk.reserved_slots import (
     ReservedSlots,
     has_original_reservation,
 )
-from blockstore.node.disk.slots import SPARES, SlotPool, slot_bytes_for
-from blockstore.node.disk.wiping import UnwipedSlots
+from blockstore.node.disk.slots import SPARES, SlotPool, UnwipedSlots, slot_bytes_for
 from blockstore.runtime.interfaces import DiskFile, DiskIo, FileWrite, Range
 
 log = logging.getLogger("blockstore.node")

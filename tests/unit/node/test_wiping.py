@@ -57,15 +57,13 @@ def test_reserved_slot_is_wiped_and_keeps_its_space(harness):
     assert harness.disk.free_bytes() == 0
 
 
-@pytest.mark.parametrize("n_steps", range(12))
-def test_slot_is_not_taken_before_its_wipe(written, n_steps):
-    data = bytes_for(1, 50_000)
-    written.store.delete(A, 1, written.value_callback("delete"))
-    for _ in range(n_steps):
-        written.disk.step()
-    written.append("append", B, 0, data)
+def test_slot_is_not_taken_before_its_wipe(written, monkeypatch):
+    submit_wipe, delayed, data = SimFile.submit_wipe, [], bytes_for(1, 50_000)
+    monkeypatch.setattr(SimFile, "submit_wipe", lambda *arguments: delayed.append(arguments))
+    assert written.deleted(A) is None
+    assert written.appended(B, 0, data) == len(data)
+    submit_wipe(*delayed.pop())
     written.disk.settle()
-    assert written.outcomes == {"delete": None, "append": len(data)}
     assert written.read(B, 0, len(data)) == data
 
 

@@ -113,8 +113,7 @@ PURE_MODULES = {
     "mirroring/volumes": "pair partner settings",
     "models": "*",
     "node": "scrub staging throttle",
-    "node/disk": "allocation fence fragment inventory latency recovery reserved_slots slots stats wiping "
-    "workspace",
+    "node/disk": "allocation fence fragment inventory latency recovery reserved_slots slots stats workspace",
     "objects": "import_marks",
     "objects/versions": "point_in_time",
     "placement": "*",

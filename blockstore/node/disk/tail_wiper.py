@@ -12,8 +12,8 @@ from blockstore.codec.files.fragment_file import DATA_START
 from blockstore.errors import BlockStoreError
 from blockstore.ids import ChunkId
 from blockstore.node.disk.fragment import Fragment
+from blockstore.node.disk.slots import OnDone
 from blockstore.node.disk.slots_driver import SlotFiles
-from blockstore.node.disk.wiping import OnDone
 
 
 class TailWiper:
