@@ -106,15 +106,26 @@ class MoveOperation:
             )
 
     def _find_directory_objects(self, pair: PathPair) -> list[PathPair]:
-        """Return pairs for the objects `d` and `d/`, which a bucket can hold besides the directory `d`."""
+        """Return pairs for the objects `d` and `d/`, which a bucket can hold besides the directory `d`.
+
+        Raises:
+            IsADirectoryError: The target is a tree, whose directory can replace only an empty `d/`.
+        """
         source, target = self._resolve(pair.source), self._resolve(pair.target)
-        if source.files.has_directories or target.files.has_directories or not (source.name and target.name):
+        if (
+            source.files.has_directories
+            or not source.name
+            or not (target.name or target.files.has_directories)
+        ):
             return []
-        return [
-            PathPair(pair.source + suffix, pair.target + suffix)
-            for suffix in ("", "/")
-            if _is_file(_Location(source.files, source.name + suffix))
-        ]
+        suffixes = [suffix for suffix in ("", "/") if _is_file(_Location(source.files, source.name + suffix))]
+        if not target.files.has_directories:
+            return [PathPair(pair.source + suffix, pair.target + suffix) for suffix in suffixes]
+        for suffix in suffixes:
+            if not suffix or source.files.info(source.name + suffix)["size"]:
+                reason = "An object with the name of a directory cannot be moved into a file tree"
+                raise OSError(errno.EISDIR, reason, pair.source + suffix)
+        return []
 
     def _order(self, pairs: Sequence[PathPair]) -> list[PathPair]:
         """Check the moves for collisions, order them and drop moves onto the same path."""

@@ -167,6 +167,18 @@ def test_objects_named_like_directories_are_moved(fs, store):
     }  # fmt: skip
 
 
+@pytest.mark.parametrize("name", ["d/s", "d/s/"])
+def test_an_object_named_like_a_directory_is_refused_by_a_tree(fs, store, tree, name):
+    bucket = store.create_bucket(f"twins-{next(NUMBERS)}")
+    bucket.put_many({name: b"data", "d/s/a": b"a", "d/empty/": b""})
+    with pytest.raises(IsADirectoryError):
+        fs.mv(f"{bucket.name}/d", f"{tree.name}/e", recursive=True)
+    assert (len(list(bucket.list())), tree.listdir()) == (3, [])
+    bucket.delete(name)
+    fs.mv(f"{bucket.name}/d", f"{tree.name}/e", recursive=True)
+    assert (list(bucket.list()), tree.listdir("/e")) == ([], ["empty", "s"])
+
+
 @pytest.mark.parametrize("name", ["d/./a", "d/../a"])
 def test_object_names_that_a_tree_cannot_keep_apart_are_refused(fs, store, tree, name):
     bucket = store.create_bucket(f"dots-{next(NUMBERS)}")
