@@ -64,6 +64,8 @@ class SyncPlanner[Entry](ABC):
         self._source_name, self._has_filter = source_name, has_filter
         self._missing: set[str] = set()  # The topmost target paths that the source lacked.
         self._planned_names: dict[str, set[str]] = {}  # The source's names in their directories.
+        self._new_directories: list[str] = []  # The topmost source directories that the target lacked.
+        self._lacks_directory = False  # Whether `_missing` has one.
         self.spellings: dict[str, str] = {}
         """The source's spelling of the target paths that `find_extraneous` matched under another name."""
 
@@ -148,6 +150,19 @@ class SyncPlanner[Entry](ABC):
             missing.update(_join(directory, name) for name in names if name not in spellings)
         return [path for path in paths if not missing.isdisjoint(with_parents(path))]
 
+    def find_uncopied(self) -> Iterator[str]:
+        """Yield what a finished copy has missed in new directories, if a directory is also extraneous.
+
+        A new directory may be the extraneous one, renamed.
+        """
+        for path in self._new_directories if self._lacks_directory else ():
+            sources, targets = self._list_source_if_readable(path), self._list_target_if_present(path)
+            if sources is None or targets is None:
+                yield path
+                continue
+            changes = self._changes_in(path, sources, targets)
+            yield from (change.name for change, _ in changes if change.kind == "added")
+
     def _match_selected(
         self, directory: str, names: Iterable[str], sources: Mapping[str, Entry]
     ) -> Mapping[str, str]:
@@ -201,11 +216,15 @@ class SyncPlanner[Entry](ABC):
         self, directory: str, sources: Mapping[str, Entry], extraneous: Extraneous
     ) -> None:
         """Recursively record target entries that the source lacks or that block the copy."""
+        new_directories = {name for name, source in sources.items() if self.is_directory(source)}
         for path, name, target in self._respelled_targets(directory, sources):
             source = sources.get(name)
+            if self.is_directory(target):
+                new_directories.discard(name)
             if source is None or not self.is_selected(path, source):
                 if self.may_delete(path):
                     self._missing.add(path)
+                    self._lacks_directory |= self.is_directory(target)
                     if directory not in self._planned_names:
                         self._planned_names[directory] = set(sources)
                     extraneous.others.extend(self._deletable_paths(path, target))
@@ -215,6 +234,9 @@ class SyncPlanner[Entry](ABC):
                 extraneous.blocking.extend(self._deletable_paths(path, target))
             elif (children := self._list_source_if_readable(path)) is not None:
                 self._collect_extraneous(path, children, extraneous)
+        for name in sorted(new_directories):
+            if self.is_selected(path := _join(directory, name), sources[name]):
+                self._new_directories.append(path)
 
     def _deletable_paths(self, path: str, target: Entry) -> list[str]:
         """Return the path itself, or its selected contents if it also contains excluded entries."""

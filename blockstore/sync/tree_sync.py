@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import stat
@@ -271,7 +272,21 @@ def plan_mirror_upload(
             )
 
     def copy() -> Copied:
-        return copy_in(tree, source, target, on_progress, on_left_out, selection, replace=True)
+        skipped: set[str] = set()
+
+        def skip(path: str, error: Exception) -> None:
+            skipped.add(os.path.relpath(path, source))
+            on_left_out(path, error)
+
+        copied = copy_in(tree, source, target, on_progress, skip, selection, replace=True)
+        walker.expire()
+        for name in planner.find_uncopied():
+            if skipped.isdisjoint(with_parents(name)):
+                extraneous.others.clear()
+                path, reason = os.path.join(source, name), "it changed meanwhile, so nothing was deleted"
+                on_left_out(path, OSError(errno.ESTALE, reason, path))
+                break
+        return copied
 
     return TreeMirror(planner, extraneous, target, remove, copy, finish, walker)
 

@@ -11,6 +11,7 @@ import blockstore
 from blockstore.api.internal import run_on_tree
 from blockstore.errors import NotFound
 from blockstore.models.tree_batch import TreeBatch
+from blockstore.sync import upload
 from blockstore.trees import metadata, removal
 from blockstore.trees.namespace import exchange, rename
 from blockstore.trees.removal import remove_path
@@ -143,6 +144,36 @@ def test_sync_keeps_excluded_files_of_a_target_directory_that_returns(tree, befo
     before_listing("/d/c", lambda: tree.rename("/moved", "/d/b"))
     tree.copy_in(tmp_path / "in", "/d", delete=True, rules=["- f"])
     assert tree.exists("/d/b/f")
+
+
+@pytest.mark.parametrize("new_name", ["final", "a/final"])
+@pytest.mark.parametrize("is_listed", [False, True])
+@pytest.mark.parametrize("returns", [False, True])
+def test_sync_keeps_the_old_copy_of_a_local_directory_that_is_being_renamed(
+    command, tree, tmp_path, monkeypatch, new_name, is_listed, returns
+) -> None:
+    source, list_directory = tmp_path / "in", upload.list_directory
+    tree.copy_out("/d", source)
+    renamed = (source / "b").rename(source / new_name)
+
+    def list_and_rename(path):
+        if returns and path == str(source / "z"):
+            (tmp_path / "away").rename(renamed)
+        if path != str(renamed):
+            return list_directory(path)
+        entries = list_directory(path)
+        renamed.rename(tmp_path / "away")
+        return entries if is_listed else list_directory(path)
+
+    (source / "z").mkdir()
+    arguments = "fs", "cp", "--delete", "--yes", f"{source}/.", "t:/d"
+    with monkeypatch.context() as patches:
+        patches.setattr(upload, "list_directory", list_and_rename)
+        assert new_name in command(*arguments, code=64).err
+    assert tree.read("/d/b/f") == b"data"
+    if returns:
+        command(*arguments)
+        assert (tree.read(f"/d/{new_name}/f"), tree.exists("/d/b")) == (b"data", False)
 
 
 def test_directory_that_is_removed_after_its_lookup_is_not_listed_as_empty(tree, monkeypatch) -> None:
