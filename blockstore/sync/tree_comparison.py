@@ -8,7 +8,7 @@ from typing import Protocol
 
 from blockstore.devices.sparse_file import PIECE_BYTES, read_fully
 from blockstore.errors import BlockStoreError, Corrupt, FileChanged
-from blockstore.models.copy_origin import local_version, tree_version
+from blockstore.models.copy_origin import local_version, origin_mark, tree_version
 from blockstore.sync.copy_records import CopyRecords
 from blockstore.sync.file_comparison import SyncAttributes, compare_versions, local_attributes
 from blockstore.sync.synchronizer import ComparisonResult
@@ -41,6 +41,8 @@ class TreeComparison:
         """
         if not stat.S_ISREG(status.st_mode):
             return True
+        if entry._inode.parent == origin_mark(local_version(status), entry._inode):
+            return True  # The tree's file was copied from this version, so the cache need not be read.
         local = self._records.describe(local_path, local_attributes(status), is_target=not self._is_upload)
         stored = _attributes_of(entry)
         result = compare_versions(local, stored) if self._is_upload else compare_versions(stored, local)

@@ -9,7 +9,6 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, suppress
-from typing import Any
 
 from blockstore.arguments.boundary import check_methods
 from blockstore.arguments.buffers import view_data
@@ -239,14 +238,14 @@ def byte_view(data: bytes | bytearray | memoryview) -> memoryview:
 
 def stat_of(inode: Inode) -> os.stat_result:
     """Convert an inode to an `os.stat_result`."""
-    times = (inode.atime, inode.mtime, inode.ctime)
-    extra_fields: dict[str, Any] = {
+    atime, mtime, ctime = inode.atime, inode.mtime, inode.ctime
+    extra_fields = {
+        "st_atime": atime / 1e9, "st_mtime": mtime / 1e9, "st_ctime": ctime / 1e9,
+        "st_atime_ns": atime, "st_mtime_ns": mtime, "st_ctime_ns": ctime,
         "st_blksize": 4_096, "st_blocks": -(-inode.size // 512),
         "st_rdev": inode.parent if inode.mode & stat.S_IFCHR else 0,  # Block devices also have this bit.
     }  # fmt: skip
-    for name, value in zip(("atime", "mtime", "ctime"), times, strict=True):
-        extra_fields |= {f"st_{name}": value / 1e9, f"st_{name}_ns": value}
-    whole_seconds = [value // 10**9 for value in times]
+    whole_seconds = atime // 10**9, mtime // 10**9, ctime // 10**9
     return os.stat_result(
         (inode.mode, inode.ino, 0, inode.links, inode.uid, inode.gid, inode.size, *whole_seconds),
         extra_fields,

@@ -12,8 +12,9 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from itertools import groupby
 from typing import NamedTuple, Self
 
 from msgspec.structs import replace
@@ -189,7 +190,8 @@ class TreeWalker:
     ) -> DirectoryPage | None:
         """Fetch one page of one directory."""
         keys = await tree.session.fetch_page(request, timeout)
-        pages = await self._resolve(tree, [directory], {directory.inode.ino: keys.entries}, timeout)
+        listed = {directory.inode.ino: _decode_entries(keys.entries)}
+        pages = await self._resolve(tree, [directory], listed, timeout)
         if not pages:
             return None
         rest = replace(request, start=keys.next)
@@ -205,19 +207,17 @@ class TreeWalker:
         request = ListKeys(_ENTRY_KEYS, limit=limit, at=tree.at, start=directory_prefix(first))
         keys = await tree.session.fetch_page(request, timeout)
         end = _directory_of(keys.next) if keys.more else 1 << 64
-        by_directory: dict[int, list[Entry]] = {}
-        for entry in keys.entries:
-            by_directory.setdefault(_directory_of(entry.key), []).append(entry)
+        groups = groupby(keys.entries, lambda entry: entry.key[:_NAME_OFFSET])
+        by_directory = {_directory_of(prefix): list(entries) for prefix, entries in groups}
         self._pending[first] = directory
         numbers = self._pending.irange(first, end, inclusive=(True, False))
         roots = [self._pending[ino] for ino, _ in zip(numbers, range(limit), strict=False)]
-        listed: dict[int, Sequence[Entry]] = {}
+        listed: dict[int, Sequence[WalkedEntry]] = {}
         reachable = [root.inode.ino for root in roots]
         while reachable:
             if first <= (ino := reachable.pop()) < end and ino not in listed:
-                listed[ino] = by_directory.get(ino, [])
-                inodes = (decode_inode(entry.meta, "a directory entry") for entry in listed[ino])
-                reachable += [inode.ino for inode in inodes if inode.is_directory]
+                listed[ino] = _decode_entries(by_directory.get(ino, []))
+                reachable += [entry.inode.ino for entry in listed[ino] if entry.inode.is_directory]
         for page in reversed(await self._resolve(tree, roots, listed, timeout)):
             # A lease that was released after the listing may have covered files that it lacks.
             may_lack_files = page.directory.inode.writes or page.directory.version > listed_after
@@ -228,14 +228,11 @@ class TreeWalker:
         self,
         tree: TreeContext,
         roots: Sequence[WalkedDirectory],
-        listed: Mapping[int, Sequence[Entry]],
+        listed: Mapping[int, Sequence[WalkedEntry]],
         timeout: TimeLimit,
     ) -> list[DirectoryPage]:
         """Return the pages of the roots that are still at their paths, and of their listed descendants."""
-        inodes = {
-            entry.key: decode_inode(entry.meta, f"the entry {os.fsdecode(entry.key[_NAME_OFFSET:])!r}")
-            for entries in listed.values() for entry in entries
-        }  # fmt: skip
+        inodes = {entry.key: entry.inode for entries in listed.values() for entry in entries}
         keys = {inode_key(inode.ino) for inode in inodes.values() if inode.is_elsewhere}
         keys.update(inode_key(root.inode.ino) for root in roots)
         keys.update(key for root in roots for key, _ in root.chain)
@@ -243,10 +240,11 @@ class TreeWalker:
         links = [key for key, inode in inodes.items() if inode.is_link and not inode.is_elsewhere]
         targets = await _fetch_link_targets(tree, links, timeout) if self._reads_links and links else {}
 
-        def resolve(entry: Entry) -> WalkedEntry:
-            key, sequence, inode = entry.key, entry.sequence, inodes[entry.key]
+        def resolve(entry: WalkedEntry) -> WalkedEntry:
+            key, sequence, inode = entry[:3]
             if not inode.is_elsewhere:
-                return WalkedEntry(key, sequence, inode, key, sequence, targets.get((key, sequence)))
+                target = targets.get((key, sequence))
+                return entry if target is None else entry._replace(link_target=target)
             version, current = stored.get(inode_key(inode.ino), (0, inode))
             return WalkedEntry(key, sequence, current, inode_key(inode.ino), version)
 
@@ -284,6 +282,15 @@ async def fetch_inodes(
     stored = {key: result for key, result in zip(keys, results, strict=True) if result is not None}
     inodes = {key: (result.sequence, decode_inode(result.meta, "an inode")) for key, result in stored.items()}
     return inodes, max((result.changed for result in stored.values()), default=0)
+
+
+def _decode_entries(entries: Iterable[Entry]) -> list[WalkedEntry]:
+    """Decode listed keys. Directories and hard links still lack their inodes."""
+    decoded: list[WalkedEntry] = []
+    for entry in entries:
+        inode = decode_inode(entry.meta, f"the entry {os.fsdecode(entry.key[_NAME_OFFSET:])!r}")
+        decoded.append(WalkedEntry(entry.key, entry.sequence, inode, entry.key, entry.sequence))
+    return decoded
 
 
 def _directory_of(key: bytes) -> int:
