@@ -31,7 +31,7 @@ from tests.support.link_proxy import LinkProxy
 N_FILES, N_ROUNDS = 20_000, 3
 FILE_BYTES_MAX = 100_000
 """Larger files would measure throughput, which other benchmarks do."""
-N_COUNTED_FILES, REQUESTS_MAX = 2_000, 100
+N_COUNTED_FILES = 2_000
 COMMAND = (sys.executable, Path(__file__).with_name("metered_mount.py"))
 PEERS = {
     "`fs cp` into a tree": "rsync",
@@ -43,6 +43,7 @@ PEERS = {
     "`fs cp` inside a tree": "rsync",
     "`fs rm -r`": "rm -r",
 }
+REQUESTS_MAX = dict(zip(PEERS, (24, 24, 8, 22, 22, 2, 60, 24), strict=True))
 
 
 class CommandCost(NamedTuple):
@@ -180,7 +181,7 @@ def count_requests() -> bool:
     rows = []
     for label in PEERS:
         few, many = (costs[label] for costs in results)
-        verdict = "FAILED" if max(few.n_requests, many.n_requests) > REQUESTS_MAX else ""
+        verdict = "FAILED" if max(few.n_requests, many.n_requests) > REQUESTS_MAX[label] else ""
         rows.append([label, str(few.n_requests), str(many.n_requests), f"{many[0] / few[0]:.1f}", verdict])
     print(table(["Operation", "Requests, 4 directories", "400 directories", "Ratio of CPU times", ""], rows))
     return not any(row[-1] for row in rows)

@@ -42,6 +42,8 @@ class TreeBatch:
         self._new_counts: dict[int, tuple[int, int]] = {}  # Their entries and links.
         self._counts: dict[int, tuple[int, int]] = {}  # The change of other directories' entries and links.
         self._mtimes: dict[int, int] = {}
+        self.new_directories: list[tuple[int, bytes, int]] = []
+        """The parent, name and number of each directory that this batch creates."""
 
     @property
     def is_full(self) -> bool:
@@ -61,6 +63,7 @@ class TreeBatch:
         """Add a new entry of any type. A directory starts empty, whatever its inode counts."""
         if inode.is_directory:
             self._new[inode.ino] = inode._replace(size=0, links=2, writes=0, parent=parent)
+            self.new_directories.append((parent, name, inode.ino))
         stored = reference_entry(inode) if inode.is_directory else inode
         self._change.put(self._add_name(parent, name, inode), stored, value, ABSENT)
 
@@ -85,6 +88,12 @@ class TreeBatch:
     def set_mtime(self, directory: int, mtime: int) -> None:
         """Give an existing directory this mtime, whatever else the batch does in it."""
         self._mtimes[directory] = mtime
+
+    def set_inode(self, inode: Inode, version: int) -> None:
+        """Replace the inode that an existing directory has at `version`. The batch still adds its counts."""
+        key = inode_key(inode.ino)
+        self._change.mutations[key] = KeyMutation(key, encode_inode(inode), expected=version, source=key)
+        self.set_mtime(inode.ino, inode.mtime)
 
     def remove_file(self, parent: int, key: bytes, sequence: int, inode: Inode) -> None:
         """Remove a file that has one name and is not open."""

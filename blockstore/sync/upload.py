@@ -173,11 +173,14 @@ class _TreeUpload:
         folders: list[os.DirEntry[str]] = []
         n_kept = 0
         for entry in entries:
-            with self._skip_on_error(entry.path):
+            try:  # Entering the context for every file would slow down an unchanged copy.
                 if entry.is_dir(follow_symlinks=False):
                     folders.append(entry)
                 else:
                     n_kept += self._copy(entry, f"{target}/{entry.name}", existing.get(entry.name))
+            except FileChanged, OSError:
+                with self._skip_on_error(entry.path):
+                    raise
         self.records.save(source)
         for entry in folders:
             previous = existing.get(entry.name)
@@ -205,26 +208,24 @@ class _TreeUpload:
         if previous is None:
             self.batch.add_directory(source, path)
             self.fill(source, children, path, {})
-        else:
-            try:
-                existing = self.list(path)
-            except NotADirectoryError:
-                raise exists_error(path) from None
-            is_same = self.fill(source, children, path, existing)
-            self._advance(1, 0)
-            status = os.stat(source)
-            mtime = status.st_mtime_ns
-            if mtime == clamp_time(mtime) and _has_permissions(previous, source, status):
-                _report_macos_acl(source, self._on_skipped)
-                if not is_same or previous.stat().st_mtime_ns != mtime:
-                    self.batch.restore_mtime(source, path, mtime, set_attributes)
-                return
-        self.batch.finish_directory(
-            source,
-            path,
-            lambda: _build_entry(source, source, os.stat(source), b"", self._on_skipped),
-            set_attributes,
-        )
+            if not self.batch.is_omitted(source):
+                new = _build_entry(source, source, os.stat(source), b"", self._on_skipped)
+                self.batch.finish_directory(source, path, new, set_attributes)
+            return
+        try:
+            existing = self.list(path)
+        except NotADirectoryError:
+            raise exists_error(path) from None
+        is_same = self.fill(source, children, path, existing)
+        self._advance(1, 0)
+        status = os.stat(source)
+        mtime = status.st_mtime_ns
+        if mtime != clamp_time(mtime) or not _has_permissions(previous, source, status):
+            self.batch.add_action(source, set_attributes)
+            return
+        _report_macos_acl(source, self._on_skipped)
+        if not is_same or previous.stat().st_mtime_ns != mtime:
+            self.batch.restore_mtime(source, path, mtime, set_attributes)
 
     @contextmanager
     def _skip_on_error(self, path: str) -> Generator[None]:
@@ -358,7 +359,8 @@ class _TreeUpload:
     def _report_missing_xattrs(self, source: str, existing: TreeEntry) -> None:
         """Report the attributes that an accepted copy lacks, so that a repetition does not hide them."""
         xattrs = _xattrs(source, source, self._on_skipped)
-        if xattrs.items() - existing.xattrs.items() and _can_store(xattrs, source, self._on_skipped):
+        is_missing = xattrs and xattrs.items() - existing.xattrs.items()
+        if is_missing and _can_store(xattrs, source, self._on_skipped):
             reason = "its existing copy has other extended attributes, which --replace would update"
             self._on_skipped(source, OSError(errno.ENODATA, reason, source))
 

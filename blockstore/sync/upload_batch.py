@@ -1,7 +1,7 @@
 """The new entries of an upload into a file tree that wait for a common commit.
 
 A directory waits with private permissions. If all of its entries join the same commit, it is created with
-its final attributes instead. Otherwise those are set after its last entry.
+its final attributes instead. Otherwise the commit of its last entry, or the next one, sets them.
 """
 
 from __future__ import annotations
@@ -77,12 +77,17 @@ class UploadBatch:
         self.add(source, path, new_entry("", UNFINISHED_DIRECTORY_MODE))
 
     def finish_directory(
-        self, source: str, path: str, build: Callable[[], NewTreeEntry], set_attributes: Callable[[], object]
+        self, source: str, path: str, new: NewTreeEntry, set_attributes: Callable[[], object]
     ) -> None:
-        """Give a directory the attributes of `build()` in its commit, or else by `set_attributes` later."""
+        """Give a new directory its attributes. If the commit is refused, `set_attributes` runs instead."""
         name = self._name_of(path)
-        is_included = name in self._group.entries and self._group.try_add(build()._replace(name=name))
-        self._actions.append((source, set_attributes, is_included))
+        if not (name in self._group.entries and self._group.try_add(new._replace(name=name))):
+            self.add(source, path, new._replace(existing=ExistingFile.SET_ATTRIBUTES))
+        self._actions.append((source, set_attributes, True))
+
+    def add_action(self, source: str, action: Callable[[], object]) -> None:
+        """Run `action` when the entries that are queued now have been created."""
+        self._actions.append((source, action, False))
         if not self._group.entries or len(self._actions) >= ACTIONS_MAX:
             self.flush()
 
@@ -104,7 +109,7 @@ class UploadBatch:
         replacements, self._replacements = self._replacements, {}
         is_committed = True
         wanted = [new for new in entries if not self.is_omitted(sources[new.name])]
-        copies = [new for new in wanted if new.existing is not ExistingFile.SET_MTIME]
+        copies = [new for new in wanted if not new.is_update]
         if wanted:
             try:
                 self._tree._create_many(self._target or "/", wanted)

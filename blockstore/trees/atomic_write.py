@@ -44,6 +44,8 @@ class ExistingFile(Enum):
     """Remove it, as a rename does."""
     SET_MTIME = auto()
     """The entry is a directory that must exist, and gets only its mtime."""
+    SET_ATTRIBUTES = auto()
+    """The entry is a directory that must exist. It gets all attributes, and loses only its other ACLs."""
 
 
 class NewTreeEntry(NamedTuple):
@@ -61,6 +63,11 @@ class NewTreeEntry(NamedTuple):
     origin: bytes = b""  # The version of the local file from which a regular file is copied.
     inherits: bool = False  # Take the owner, times and ACLs from the user, the clock and the directory.
     existing: ExistingFile = ExistingFile.REFUSE
+
+    @property
+    def is_update(self) -> bool:
+        """True if the entry changes an existing directory, and creates nothing."""
+        return self.existing in (ExistingFile.SET_MTIME, ExistingFile.SET_ATTRIBUTES)
 
 
 class StagedContent(NamedTuple):

@@ -16,7 +16,7 @@ from blockstore.client.timeouts import TimeLimit
 from blockstore.errors import PreconditionFailed
 from blockstore.models.tree import SPAN_BYTES, Inode, decode_inode, entry_key
 from blockstore.models.tree_rules import READ, check_access
-from blockstore.trees.batch_resolution import resolve_directories
+from blockstore.trees.batch_resolution import BatchResolver
 from blockstore.trees.context import TreeContext, walk_path
 from blockstore.trees.file_io import read_path
 from blockstore.trees.metadata import TreeEntry, find_entry_key
@@ -99,7 +99,7 @@ async def read_small_paths(
 ) -> list[tuple[TreeEntry, bytes] | None]:
     """Read small files like `read_small_files`, by their normalized paths without the leading slash."""
     places = [name.rpartition("/")[::2] for name in names]
-    folders = await resolve_directories(tree, "/", (folder for folder, _ in places), timeout)
+    folders = await BatchResolver(tree, timeout).resolve("/", (folder for folder, _ in places))
     entries = [
         TreeEntry(
             folders[folder].path, name, Inode(0, 0), entry_key(folders[folder].inode.ino, os.fsencode(name))

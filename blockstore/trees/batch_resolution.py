@@ -1,62 +1,102 @@
-"""Resolving the paths of many directories with one request for each level."""
+"""Resolving the paths of many directories together.
+
+The path cache only predicts which keys to fetch, so a stale entry costs a request and never gives a wrong
+result. Cached directories take one request, and the others one for each level.
+"""
 
 from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterable
+import stat
+from collections.abc import Iterable, Iterator
 from itertools import groupby
 
 from blockstore.client.timeouts import TimeLimit
-from blockstore.models.tree import entry_key, inode_key
+from blockstore.models.tree import ROOT, Inode, entry_key, inode_key, split_path
 from blockstore.models.tree_rules import SEARCH, check_access, refuse
 from blockstore.trees.context import TreeContext
 from blockstore.trees.walking import WalkedDirectory, fetch_inodes, resolve_directory
 
 
-async def resolve_directories(
-    tree: TreeContext, folder: str, names: Iterable[str], timeout: TimeLimit, *, missing_ok: bool = False
-) -> dict[str, WalkedDirectory]:
-    """Resolve normalized paths below `folder`, whose own name is "", and all their ancestors.
+class BatchResolver:
+    """The lookups of one attempt of an operation, which fetch each key once."""
 
-    With `missing_ok`, the result omits those that do not exist.
+    def __init__(self, tree: TreeContext, timeout: TimeLimit) -> None:
+        self._tree, self._timeout = tree, timeout
+        self._fetched: set[bytes] = set()
+        self.stored: dict[bytes, tuple[int, Inode]] = {}
+        """The sequence and inode of each fetched key that exists."""
 
-    Raises:
-        OSError: One of them is missing, is not a directory, or cannot be searched.
-    """
-    wanted: set[str] = set()
-    for name in names:
-        ancestor = name
-        while ancestor and ancestor not in wanted:
-            wanted.add(ancestor)
-            ancestor = ancestor.rpartition("/")[0]
-    resolved = {"": await resolve_directory(tree, folder, timeout)}
-    for _, level in groupby(sorted(wanted, key=_count_slashes), _count_slashes):
-        parents = {name: parent for name in level if (parent := resolved.get(name.rpartition("/")[0]))}
-        keys = {
-            name: entry_key(parent.inode.ino, os.fsencode(name.rpartition("/")[2]))
-            for name, parent in parents.items()
-        }
-        entries, _ = await fetch_inodes(tree, list(keys.values()), timeout)
-        for name, key in keys.items():
-            path = f"{folder.rstrip('/')}/{name}"
-            sequence, reference = entries.get(key, (0, None))
-            if reference is not None and reference.is_directory:
-                resolved[name] = WalkedDirectory(path, reference, 0, (*parents[name].chain, (key, sequence)))
-            elif reference is not None or not missing_ok:  # It is a symbolic link, or this reports the error.
-                resolved[name] = await resolve_directory(tree, path, timeout)
-    storage_keys = [
-        inode_key(directory.inode.ino) for directory in resolved.values() if not directory.version
-    ]
-    inodes, _ = await fetch_inodes(tree, storage_keys, timeout)
-    for name, directory in resolved.items():
-        if not directory.version:
-            if (stored := inodes.get(inode_key(directory.inode.ino))) is None:
+    async def fetch(self, keys: Iterable[bytes]) -> None:
+        """Add these keys to `stored`, if they exist."""
+        if new_keys := sorted(set(keys) - self._fetched):
+            self._fetched.update(new_keys)
+            self.stored |= (await fetch_inodes(self._tree, new_keys, self._timeout))[0]
+
+    async def resolve(
+        self, folder: str, names: Iterable[str], *, missing_ok: bool = False, entries: Iterable[str] = ()
+    ) -> dict[str, WalkedDirectory]:
+        """Resolve normalized paths below `folder`, whose own name is "", and all their ancestors.
+
+        With `missing_ok`, the result omits those that do not exist. `entries` are paths in these directories
+        that the caller will fetch next.
+
+        Raises:
+            OSError: A directory is missing, is another kind of file, or cannot be searched.
+        """
+        tree, top = self._tree, "".join(f"/{os.fsdecode(name)}" for name in split_path(folder))
+        paths = _with_ancestors([top, *(f"{top}/{name}" for name in names if name)])
+        await self.fetch(self._predict_keys(paths, (f"{top}/{name}" for name in entries)))
+        resolved = {"": WalkedDirectory("/", Inode(ROOT, stat.S_IFDIR), 0, ())}
+        for _, level in groupby(paths, _count_slashes):
+            children = [
+                (path, parent, os.fsencode(path.rpartition("/")[2]))
+                for path in level if (parent := resolved.get(path.rpartition("/")[0]))
+            ]  # fmt: skip
+            await self.fetch(entry_key(parent.inode.ino, name) for _, parent, name in children)
+            for path, parent, name in children:
+                key = entry_key(parent.inode.ino, name)
+                sequence, reference = self.stored.get(key, (0, None))
+                if reference is not None and reference.is_directory:
+                    tree.names.note(parent.inode.ino, name, reference.ino, sequence)
+                    resolved[path] = WalkedDirectory(path, reference, 0, (*parent.chain, (key, sequence)))
+                elif reference is not None or not missing_ok:  # This follows a link, or reports the error.
+                    resolved[path] = await resolve_directory(tree, path, self._timeout)
+        await self.fetch(inode_key(directory.inode.ino) for directory in resolved.values())
+        for path, directory in resolved.items():
+            if (stored := self.stored.get(inode_key(directory.inode.ino))) is None:
                 refuse(errno.ENOENT, directory.path)
-            resolved[name] = directory._replace(version=stored[0], inode=stored[1])
-        check_access(resolved[name].inode, tree.who, SEARCH, directory.path)
-    return resolved
+            check_access(stored[1], tree.who, SEARCH, directory.path)
+            resolved[path] = directory._replace(version=stored[0], inode=stored[1])
+        return {path[len(top) + 1 :]: resolved[path] for path in resolved if len(path) >= len(top)}
+
+    def _predict_keys(self, directories: Iterable[str], entries: Iterable[str]) -> Iterator[bytes]:
+        """Yield the keys that these paths need if the cache is valid. Parents must come first."""
+        numbers = {"": ROOT}
+        for path in directories:
+            parent, _, name = path.rpartition("/")
+            if parent in numbers:
+                yield entry_key(numbers[parent], os.fsencode(name))
+                if cached := self._tree.names.directories.get((numbers[parent], os.fsencode(name))):
+                    numbers[path] = cached[0]
+        yield from map(inode_key, numbers.values())
+        for path in entries:
+            parent, _, name = path.rpartition("/")
+            if parent in numbers:
+                yield entry_key(numbers[parent], os.fsencode(name))
 
 
-def _count_slashes(name: str) -> int:
-    return name.count("/")
+def _with_ancestors(paths: Iterable[str]) -> list[str]:
+    """Return the paths and their ancestors except the root, sorted by depth."""
+    ancestors: set[str] = set()
+    for path in paths:
+        ancestor = path
+        while ancestor and ancestor not in ancestors:
+            ancestors.add(ancestor)
+            ancestor = ancestor.rpartition("/")[0]
+    return sorted(ancestors, key=lambda path: (_count_slashes(path), path))
+
+
+def _count_slashes(path: str) -> int:
+    return path.count("/")

@@ -7,15 +7,14 @@ import os
 import stat
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from functools import partial
 
-from blockstore.client.reads.batch_read import FetchedVersion
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import ABSENT
 from blockstore.config import BATCH_BYTES_MAX, INLINE_BYTES_MAX
 from blockstore.ids import MiB
 from blockstore.models import tree_rules as rules
-from blockstore.models.tree import NAME_BYTES_MAX, PATH_BYTES_MAX, Inode, decode_inode, entry_key
+from blockstore.models.tree import NAME_BYTES_MAX, PATH_BYTES_MAX, Inode, entry_key
+from blockstore.models.tree_acls import ACL_NAMES
 from blockstore.models.tree_batch import KEYS_MAX, TreeBatch
 from blockstore.models.tree_rules import (
     DEPTH_MAX,
@@ -27,10 +26,10 @@ from blockstore.models.tree_rules import (
     refuse,
 )
 from blockstore.trees.atomic_write import ExistingFile, NewTreeEntry, with_origin
-from blockstore.trees.batch_resolution import resolve_directories
+from blockstore.trees.batch_resolution import BatchResolver
 from blockstore.trees.context import TreeContext, allocate_number, apply_change
-from blockstore.trees.metadata import INODES_PER_REQUEST
 from blockstore.trees.storage import BATCH_RESERVE_BYTES
+from blockstore.trees.walking import WalkedDirectory
 
 LARGE_BYTES_MAX = 8 * MiB
 """The limit for the values of one commit that are written to chunks."""
@@ -72,7 +71,7 @@ class EntryGroup:
         self._n_inline_bytes += n_inline
         self._n_large_bytes += n_large
         self.entries[new.name] = new
-        if new.existing is ExistingFile.SET_MTIME:
+        if new.is_update:
             self._parents.add(new.name)
         while parent not in self.entries and parent not in self._parents:
             self._parents.add(parent)
@@ -103,21 +102,31 @@ async def create_entries(
         OSError: An entry is refused, or one of its name exists and must stay. Nothing was created.
     """
     numbers = [await allocate_number(tree, timeout) for _ in entries]
-    await apply_change(tree, partial(_plan_creation, tree, folder, entries, numbers, timeout), timeout)
+    batch = TreeBatch(0)
+
+    async def plan() -> TreeTransaction:
+        nonlocal batch
+        batch = await _plan_creation(tree, folder, entries, numbers, timeout)
+        return batch.finish()
+
+    sequence = await apply_change(tree, plan, timeout)
+    for parent, name, ino in batch.new_directories:
+        tree.names.note(parent, name, ino, sequence)
 
 
 async def _plan_creation(
     tree: TreeContext, folder: str, entries: Sequence[NewTreeEntry], numbers: list[int], timeout: TimeLimit
-) -> TreeTransaction:
+) -> TreeBatch:
     now, top = time.time_ns(), folder.rstrip("/")
-    batch, timed = TreeBatch(now), [new for new in entries if new.existing is ExistingFile.SET_MTIME]
-    entries = [new for new in entries if new.existing is not ExistingFile.SET_MTIME]
+    _check_paths(top, (new.name for new in entries))
+    batch, updates = TreeBatch(now), [new for new in entries if new.is_update]
+    entries = [new for new in entries if not new.is_update]
     new_directories = {new.name for new in entries if stat.S_ISDIR(new.mode)}
-    for new in (*entries, *timed):
-        for name in new.name.split("/"):
-            _check_name(os.fsencode(name), f"{top}/{new.name}")
     touched = {new.name.rpartition("/")[0] for new in entries} - new_directories
-    resolved = await resolve_directories(tree, folder, [*touched, *(new.name for new in timed)], timeout)
+    resolver = BatchResolver(tree, timeout)
+    resolved = await resolver.resolve(
+        folder, [*touched, *(new.name for new in updates)], entries=(new.name for new in entries)
+    )
     for directory in resolved.values():
         batch.require(directory.chain)
     for parent_name in touched:
@@ -131,15 +140,12 @@ async def _plan_creation(
             keys[new.name] = entry_key(parents[parent_name][0].ino, os.fsencode(name_text))
     if len(set(keys.values())) < len(keys):  # Symbolic links lead two paths to one entry.
         refuse(errno.EEXIST, folder)
-    results = await tree.session.look_up_many(
-        list(keys.values()), [(0, 0)] * len(keys), 0, timeout, INODES_PER_REQUEST, want_meta=True
-    )
-    existing = dict(zip(keys, results, strict=True))
+    await resolver.fetch(keys.values())
     for new, number in zip(entries, numbers, strict=False):
         parent_name, _, name_text = new.name.rpartition("/")
         (parent, depth), path = parents[parent_name], f"{top}/{new.name}"
         inode = _build_inode(new, number, parent, tree.who, path, now)
-        if (stored := existing.get(new.name)) is not None:
+        if new.name in keys and (stored := resolver.stored.get(keys[new.name])):
             _add_replacement(tree, batch, new, inode, parent, keys[new.name], stored, path)
             continue
         if inode.is_directory:
@@ -147,33 +153,49 @@ async def _plan_creation(
                 refuse(errno.ENAMETOOLONG, path)
             parents[new.name] = inode, depth + 1
         batch.create(parent.ino, os.fsencode(name_text), inode, new.data)
-    for new in timed:
-        directory, times = resolved[new.name], (new.atime, new.mtime)
-        inode = rules.with_attributes(directory.inode, tree.who, now, directory.path, times=times)
+    for new in updates:
+        _add_update(batch, new, resolved[new.name], tree.who, now)
+    return batch
+
+
+def _check_paths(top: str, relative_paths: Iterable[str]) -> None:
+    n_bytes_max = PATH_BYTES_MAX - len(os.fsencode(top)) - 1
+    for relative_path in relative_paths:
+        encoded = os.fsencode(relative_path)
+        names = encoded.split(b"/")
+        if len(encoded) > n_bytes_max or max(map(len, names)) > NAME_BYTES_MAX:
+            refuse(errno.ENAMETOOLONG, f"{top}/{relative_path}")
+        if b"" in names or b"." in names or b".." in names or b"\0" in encoded:
+            refuse(errno.EINVAL, f"{top}/{relative_path}")
+
+
+def _add_update(
+    batch: TreeBatch, new: NewTreeEntry, directory: WalkedDirectory, user: PosixUser, now: int
+) -> None:
+    path, times = directory.path, (new.atime, new.mtime)
+    inode = rules.with_attributes(directory.inode, user, now, path, times=times)
+    if new.existing is ExistingFile.SET_MTIME:
         batch.set_mtime(inode.ino, inode.mtime)
-    return batch.finish()
-
-
-def _check_name(name: bytes, path: str) -> None:
-    if len(name) > NAME_BYTES_MAX or len(os.fsencode(path)) > PATH_BYTES_MAX:
-        refuse(errno.ENAMETOOLONG, path)
-    if name in (b"", b".", b"..") or b"\0" in name:
-        refuse(errno.EINVAL, path)
+        return
+    xattrs = {name: value for name, value in inode.xattrs.items() if name not in ACL_NAMES} | new.xattrs
+    rules.check_xattrs(xattrs, path)
+    inode = rules.with_attributes(inode, user, now, path, mode=new.mode, uid=new.uid, gid=new.gid)
+    batch.set_inode(inode._replace(xattrs=xattrs), directory.version)
 
 
 def _add_replacement(
     tree: TreeContext, batch: TreeBatch, new: NewTreeEntry, inode: Inode, parent: Inode, key: bytes,
-    stored: FetchedVersion, path: str,
+    stored: tuple[int, Inode], path: str,
 ) -> None:  # fmt: skip
     """Put `inode` in the place of a stored entry, or raise EEXIST if that needs a commit of its own."""
-    old = decode_inode(stored.meta, path)
+    sequence, old = stored
     is_plain = not (old.is_elsewhere or old.has_parts or inode.is_directory or tree.names.open.get(old.ino))
     if is_plain and new.existing is ExistingFile.REPLACE and rules.may_remove(parent, old, tree.who):
-        batch.replace(parent.ino, key, stored.sequence, old, inode, new.data)
+        batch.replace(parent.ino, key, sequence, old, inode, new.data)
     elif is_plain and new.existing is ExistingFile.OVERWRITE and stat.S_ISREG(old.mode):
         check_access(old, tree.who, WRITE, path)
         inode = rules.with_new_content(old, inode.size, inode.data, inode.ctime)
-        batch.overwrite(key, stored.sequence, inode, new.data)
+        batch.overwrite(key, sequence, inode, new.data)
     else:
         refuse(errno.EEXIST, path)
 

@@ -31,8 +31,9 @@ from blockstore.models.tree_rules import check_xattrs
 from blockstore.sync.download import new_temp_name
 from blockstore.trees.atomic_write import FILE_MODE, AtomicFileWriter, ExistingFile, NewTreeEntry
 from blockstore.trees.batch_read import read_small_paths
-from blockstore.trees.batch_resolution import resolve_directories
+from blockstore.trees.batch_resolution import BatchResolver
 from blockstore.trees.batch_write import create_entries, new_entry, split_entries
+from blockstore.trees.context import TreeContext
 from blockstore.trees.metadata import MISSING_PATH_ERRNOS, TreeEntry, list_if_present
 from blockstore.trees.namespace import DIRECTORY_MODE
 
@@ -222,9 +223,12 @@ class TreeFiles:
         """Write the files in groups, and yield those of a refused group, such as one with a hard link."""
         by_name = {content.name: content for content in contents}
         folders = {name.rpartition("/")[0] for name in by_name}
-        resolve = partial(resolve_directories, folder="/", names=folders, timeout=OPERATION_SECONDS)
+
+        async def fetch_present(context: TreeContext) -> set[str]:
+            return set(await BatchResolver(context, OPERATION_SECONDS).resolve("/", folders, missing_ok=True))
+
         try:
-            present = set(run_on_tree(self._tree, partial(resolve, missing_ok=True)))
+            present = run_on_tree(self._tree, fetch_present)
         except BlockStoreError:
             raise
         except OSError:

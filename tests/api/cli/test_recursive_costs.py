@@ -8,6 +8,7 @@ import pytest
 
 from blockstore.client.owner_session import OwnerSession
 from blockstore.errors import QuotaExceeded
+from blockstore.trees import batch_write
 from tests.support.command_line import command
 from tests.support.embedded_store import directory, select_store, store
 
@@ -70,6 +71,12 @@ def test_tree_commands(command, store, source, tmp_path, cheaply):
     assert cheaply(command, "fs", "du", "-s", "tree:/a", "--json").json()["names"] == 2 * N_FILES + 20
     cheaply(command, "fs", "rm", "-r", "--yes", "tree:/a")
     assert (tree.listdir("/"), tree.check()) == (["b"], ([], 0))
+
+
+def test_upload_takes_two_requests_for_each_batch(command, store, source, cheaply, monkeypatch):
+    monkeypatch.setattr(batch_write, "KEYS_MAX", 100)  # Directories span the 13 batches.
+    store.create_file_tree("spanned").mkdir("/a/b/c", parents=True)
+    cheaply(command, "fs", "cp", source, "spanned:/a/b/c", requests_max=45)
 
 
 @pytest.mark.parametrize("is_versioned", [False, True])

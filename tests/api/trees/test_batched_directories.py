@@ -10,9 +10,11 @@ import pytest
 from blockstore.api.internal import as_user, run_on_tree
 from blockstore.errors import QuotaExceeded
 from blockstore.models import tree_batch
+from blockstore.models.tree_acls import DEFAULT_ACL, GROUP, MASK, OTHER, OWNER, AclEntry, encode_acl
 from blockstore.models.tree_rules import DEPTH_MAX, PosixUser
 from blockstore.trees import batch_write, copying, removal, walking
-from blockstore.trees.namespace import make_directory, make_symlink
+from blockstore.trees.metadata import set_xattrs
+from blockstore.trees.namespace import exchange, make_directory, make_symlink
 from blockstore.trees.walking import TreeWalker
 
 
@@ -213,6 +215,84 @@ def test_upload_accepts_what_another_client_creates_first(tree, tmp_path, monkey
     tree.copy_in(tmp_path / "in", "/a")
     tree.copy_out("/a", tmp_path / "out")
     assert describe_local(tmp_path / "out") == describe_local(tmp_path / "in")
+
+
+def create_files(tree, *names):
+    tree._create_many("/", [batch_write.new_entry(name, stat.S_IFREG | 0o644) for name in names])
+
+
+@pytest.fixture
+def before_commit(monkeypatch):
+    """A function that runs a change once, between the lookups of a batch and its commit."""
+    plan, pending = batch_write._plan_creation, []
+
+    async def plan_and_change(context, *arguments):
+        batch = await plan(context, *arguments)
+        while pending:
+            await pending.pop()(context)
+        return batch
+
+    monkeypatch.setattr(batch_write, "_plan_creation", plan_and_change)
+    yield pending.append
+    assert not pending
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_batch_follows_the_path_of_a_cached_directory_that_was_exchanged(tree, before_commit, is_late):
+    directories = [batch_write.new_entry(name, stat.S_IFDIR | 0o755) for name in ("a", "a/d", "b", "b/d")]
+    tree._create_many("/", directories)
+    if is_late:
+        before_commit(lambda context: exchange(context, "/a", "/b", 30))
+    else:
+        tree.exchange("/a", "/b")
+    create_files(tree, "a/d/f")
+    assert (tree.listdir("/a/d"), tree.listdir("/b/d"), tree.check()) == (["f"], [], ([], 0))
+
+
+def test_batch_sees_other_changes_of_a_cached_directory(tree):
+    tree._create_many("/", [batch_write.new_entry(name, stat.S_IFDIR | 0o777) for name in ("a", "a/d")])
+    user = as_user(tree, PosixUser(1234, 1234))
+    create_files(user, "a/d/f")
+    tree.set_attributes("/a", mode=0o700)
+    with pytest.raises(PermissionError):
+        create_files(user, "a/d/g")
+    tree.rename("/a", "/b")
+    with pytest.raises(FileNotFoundError):
+        create_files(tree, "a/d/g")
+    tree.symlink("b", "/a")
+    create_files(tree, "a/d/h")
+    assert tree.listdir("/b/d") == ["f", "h"]
+
+
+def test_directory_attributes_in_a_batch_keep_a_concurrent_change(tree, before_commit):
+    async def change(context):
+        await make_symlink(context, "x", "/d/link", 30)
+        await set_xattrs(context, "/d", {"user.theirs": b"1"}, 30)
+
+    tree.mkdir("/d", 0o700)
+    update = batch_write.NewTreeEntry(
+        "d", stat.S_IFDIR | 0o750, 5, 6, 7, 8, {"user.ours": b"2"}, 0, b"",
+        existing=batch_write.ExistingFile.SET_ATTRIBUTES,
+    )  # fmt: skip
+    before_commit(change)
+    tree._create_many("/", [batch_write.new_entry("d/f", stat.S_IFREG), update])
+    status = tree.stat("/d")
+    assert (status.st_mode, status.st_uid, status.st_gid, status.st_mtime_ns) == update[1:5]
+    assert tree.getxattrs("/d") == {"user.theirs": b"1", "user.ours": b"2"}
+    assert (tree.listdir("/d"), tree.check()) == (["f", "link"], ([], 0))
+
+
+@pytest.mark.usefixtures("small_batches")
+def test_directory_that_spans_batches_is_private_until_it_is_complete(tree, tmp_path):
+    (tmp_path / "d").mkdir(0o755)
+    for number in range(30):
+        (tmp_path / f"d/{number}").touch()
+    tree.mkdir("/a")
+    tree.setxattrs("/a", {DEFAULT_ACL: encode_acl([AclEntry(tag, 7) for tag in (OWNER, GROUP, MASK, OTHER)])})
+    modes = []
+    tree.copy_in(tmp_path, "/a", lambda *_: modes.append(stat.S_IMODE(tree.stat("/a/d").st_mode)))
+    assert (set(modes[:-1]), modes[-1]) == ({0o700}, 0o755)
+    assert tree.getxattrs("/a/d") == {}
 
 
 def test_upload_beyond_the_quota_can_be_resumed(tree, tmp_path):
