@@ -472,3 +472,8 @@ def read_switch(variable: str, *, default: bool) -> bool:
 
 BACKUP_RENEW_SECONDS = 60.0
 """The interval at which a backup run tells the control plane that it is still running."""
+
+DISK_KEY_FILE_VARIABLE = "BLOCKSTORE_DISK_KEY_FILE"
+DISK_KEY_COMMAND_VARIABLE = "BLOCKSTORE_DISK_KEY_COMMAND"
+DISK_KEY_VARIABLES = (DISK_KEY_FILE_VARIABLE, DISK_KEY_COMMAND_VARIABLE)
+"""The variables that supply the master key of an encrypted node. They never turn encryption on."""

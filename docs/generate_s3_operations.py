@@ -46,7 +46,7 @@ NOTES: Final = {
     "GetBucketPolicy": "An existing policy needs a key.",
     "GetBucketTagging": "Existing tags need a key.",
     "GetObjectTagging": "Existing tags need a key.",
-    "GetBucketEncryption": "Reports AES256 with `--encrypted-disks`, and otherwise no configuration.",
+    "GetBucketEncryption": "Reports AES256 if all disks are encrypted, and otherwise no configuration.",
     "PutBucketEncryption": "Accepts only AES256. See [Server-side encryption](#server-side-encryption).",
     "GetBucketLifecycleConfiguration": "Existing rules need a key.",
     "PutBucketLifecycleConfiguration": "Replaces all expiry rules. See [Lifecycle rules](#lifecycle-rules).",

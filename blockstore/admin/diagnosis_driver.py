@@ -41,7 +41,7 @@ from blockstore.codec.erasure import fastest_kernel
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK
 from blockstore.codec.messages import Status
 from blockstore.daemon.setup.embedded_directories import find_directories
-from blockstore.daemon.setup.node_directory import LOOPBACK, VERSION, NodeDirectory, NodeFile
+from blockstore.daemon.setup.node_directory import LOOPBACK, NodeDirectory, NodeFile
 from blockstore.daemon.setup.shared_file_systems import read_machine_disks
 from blockstore.errors import BlockStoreError, InvalidRequest, PermissionDenied, StoreLocked
 from blockstore.runtime.disk.real_disk import lacks_inodes
@@ -185,15 +185,23 @@ def _examine_directories(location: EmbeddedLocation, credentials: str | None) ->
     yield from check_shared_file_systems(_inspect_file_systems(first, node_file))
     directories = (first, *(first / disk.directory for disk in node_file.disks))
     yield from check_encryption(
-        {str(path): read_encryption(read_file_system_id(path)) for path in directories}
+        {
+            str(path): "encrypted" if node_file.is_encrypted else read_encryption(read_file_system_id(path))
+            for path in directories
+        }
     )
+    version = f"format version {node_file.version}"
     if node_file.security != "embedded":
+        try:
+            NodeDirectory(first).unlock(node_file)
+        except BlockStoreError as error:  # A service may get its key in a way that this user cannot.
+            yield finding_from_error("encryption", error, "advice")
         address = f"tcp://{node_file.reached.address}"
-        message = f"{first} is node {node_file.node} of cluster {node_file.name} (format version {VERSION})."
+        message = f"{first} is node {node_file.node} of cluster {node_file.name} ({version})."
         step = f"To check the cluster, run `blockstore doctor --store {address}` with a credential for it."
         yield DiagnosticFinding("store", "ok", message, step)
         return
-    yield DiagnosticFinding("store", "ok", f"{first} is an embedded store (format version {VERSION}).")
+    yield DiagnosticFinding("store", "ok", f"{first} is an embedded store ({version}).")
     try:
         with blocking.open(paths, create=False, timeout=STORE_SECONDS) as store:
             yield from check_status(store.status(timeout=STORE_SECONDS))

@@ -13,9 +13,9 @@ from blockstore.admin.diagnosis import DiagnosticFinding
 from blockstore.admin.node_info import NodeVitals
 
 _DESCRIPTIONS: Final = {
-    "encrypted": "Encrypted with dm-crypt",
+    "encrypted": "Encrypted with a disk key or dm-crypt",
     "partial": "Encrypted on only some of the underlying devices",
-    "unencrypted": "Not encrypted with dm-crypt",
+    "unencrypted": "Not encrypted with a disk key or dm-crypt",
     "unknown": "Encryption is unknown",
 }
 

@@ -43,6 +43,7 @@ from blockstore.runtime.net.client_certificate import ClientCertificate
 from blockstore.sync.protected import protect_credentials
 from blockstore.version import RELEASE
 from blockstore.volume.memory.shares import to_budget_bytes
+lazy from blockstore.runtime.disk.master_key import MasterKeySource
 
 if TYPE_CHECKING:
     from blockstore.volume.serving.hosting_driver import VolumeHost
@@ -76,6 +77,21 @@ def check_memory(memory: int | str | None, *, is_cluster: bool = False) -> int |
             "`memory` applies only to an embedded store. For a cluster, start each node with --memory."
         )
     return to_budget_bytes(memory)
+
+
+def check_key(key: PathLike | None, *, is_cluster: bool) -> MasterKeySource | None:
+    """Return the source of a store's master key. Raise InvalidRequest if it cannot apply."""
+    if key is None:
+        return None
+    if is_cluster:
+        raise InvalidRequest(
+            "`key` applies only to an embedded store. A cluster's nodes hold their own keys."
+        )
+    path = os.fspath(key)
+    if not path or (len(path.strip()) == 64 and set(path.strip().lower()) <= set("0123456789abcdef")):
+        raise InvalidRequest("`key` must be the path of a key file from `blockstore disk-key create`.")
+    with no_forks_in_imports:
+        return MasterKeySource(path)
 
 
 def check_not_read_only(read_only: bool) -> None:
@@ -277,6 +293,7 @@ async def open_embedded(
         read_only=read_only,
         accept_empty_disks=location.accept_empty_disks,
         memory_bytes=location.memory_bytes,
+        key_source=location.key_source,
         on_host=hosts.append,
     ) as (caller, address):
         cluster = ClusterSession(caller, (address,), new_rng(), max_backoff=IN_PROCESS_BACKOFF_SECONDS_MAX)

@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING
 from blockstore.client.location import ClusterLocation, EmbeddedLocation
 from blockstore.codec.frame import FrameWire
 from blockstore.codec.messages import Hello
-from blockstore.daemon.setup.node_directory import READER, NodeDirectory, NodeFile
+from blockstore.daemon.one_shot import is_scheduled_job
+from blockstore.daemon.setup.node_directory import READER, NodeDirectory, NodeFile, not_encrypted
 from blockstore.errors import BlockStoreError, ConnectionLost, NotAStore, NotFound, StoreLocked
 from blockstore.portability import peer_process
 from blockstore.runtime.disk.directory_lock import (
@@ -30,12 +31,18 @@ from blockstore.runtime.disk.directory_lock import (
 )
 from blockstore.runtime.file_creation import create_directory
 from blockstore.runtime.interfaces import Address
-from blockstore.runtime.machine.fork_safety import cancel_close_on_fork, close_socket_on_fork, no_forks
+from blockstore.runtime.machine.fork_safety import (
+    cancel_close_on_fork,
+    close_socket_on_fork,
+    no_forks,
+    no_forks_in_imports,
+)
 from blockstore.runtime.machine.lazy_module import lazy_module
 from blockstore.runtime.machine.monotonic import monotonic
 from blockstore.runtime.net.deferred_codec import DeferredCodec
 from blockstore.runtime.net.peer_identity import HelloExchange
 from blockstore.runtime.net.sockets import connect_trusted_unix
+from blockstore.sync.protected import protect_credentials
 from blockstore.version import RELEASE
 
 if TYPE_CHECKING:
@@ -95,7 +102,7 @@ class SharedDirectory:
         self.cluster = cluster
         self.location = replace(location, paths=tuple(path.absolute() for path in location.paths))
         self.is_read_only = read_only
-        self._node = NodeDirectory(self.location.paths[0])
+        self._node = NodeDirectory(self.location.paths[0], location.key_source)
         self._socket = self._node.embedded_socket_path()
         self._wire = DeferredCodec(FrameWire)
         self._prepare_for_server()  # before the caller's timeout begins
@@ -120,12 +127,27 @@ class SharedDirectory:
 
         Raises:
             NotAStore: The directory contains no store, or a different store than before.
+            KeyRefused: The store is encrypted, and this process could therefore not take over.
         """
         node_file = self._node.read_embedded()
         if self.cluster not in ("", node_file.cluster):
             raise NotAStore(str(self._node.path), "the original store was replaced by a different one")
+        if node_file.is_encrypted:
+            if not is_scheduled_job():
+                self._unlock(node_file)
+        elif self.location.key_source is not None:
+            raise not_encrypted(self._node.path)
         self.cluster = node_file.cluster
         return node_file
+
+    def _unlock(self, node_file: NodeFile) -> None:
+        """Check the key, and keep it for a takeover. Other processes receive only its source."""
+        with no_forks_in_imports:
+            self._node.unlock(node_file)
+        if (source := self._node.key_source) is not None:
+            self.location = replace(self.location, key_source=source)
+            if source.path:
+                protect_credentials(source.path)
 
     def find_server(self, deadline: float) -> LivenessConnection | None:
         """Return a connection to the serving process, or None if there is no server.
@@ -188,7 +210,8 @@ class SharedDirectory:
         """
         if self._needs_creation:
             return None
-        self.identify()
+        if (node_file := self.identify()).is_encrypted:
+            self._unlock(node_file)
         if monotonic() < self._search_started + self._lock_delay_seconds and os.path.exists(self._socket):
             raise StoreLocked(str(self._node.path), 0)
         if not self.is_read_only:

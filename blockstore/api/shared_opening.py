@@ -200,6 +200,7 @@ class _Standby(_TrioDriver):
             read_only=directory.is_read_only,
             accept_empty_disks=directory.location.accept_empty_disks,
             memory_bytes=directory.location.memory_bytes,
+            key_source=directory.location.key_source,
         ) as (own, _):
             network.local_network = own.network
             try:

@@ -32,6 +32,7 @@ from blockstore.backup.store_backup import (
 )
 from blockstore.backup.verify import fetch_affected, schedule_repair, verify_files
 from blockstore.codec.files.backup_file import SavedCredential
+from blockstore.daemon.one_shot import scheduled_job
 from blockstore.errors import BlockStoreError, Busy, Corrupt
 from blockstore.schedules.slots import Schedule, parse_schedule
 
@@ -124,7 +125,8 @@ def main() -> int:
     job = msgspec.json.decode(sys.stdin.buffer.read(), type=BackupJob)
     apply_job_variables(job.environment)
     try:
-        run_job(job)
+        with scheduled_job():
+            run_job(job)
     except BlockStoreError as error:
         print(f"{error} {error.next_step}", file=sys.stderr)
         return error.exit_code

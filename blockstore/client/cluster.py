@@ -224,6 +224,11 @@ class ClusterSession:
         """The feature level that all nodes are known to support (`codec/feature_level.py`)."""
         return self._view.level if self._view else 0
 
+    @property
+    def is_encrypted(self) -> bool:
+        """Whether every node in the latest view encrypts its files."""
+        return self._view is not None and all(node.is_encrypted for node in self._view.nodes)
+
     async def supports_level(self, level: int, timeout: TimeLimit) -> bool:
         """Return True if all nodes support the feature level.
 

@@ -14,14 +14,20 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TYPE_CHECKING
 
+from blockstore.config import DISK_KEY_VARIABLES
 from blockstore.errors import InvalidRequest
 from blockstore.runtime.interfaces import Address, host_port
 from blockstore.runtime.machine.fork_safety import no_forks_in_imports
 
+if TYPE_CHECKING:  # Defining the dataclass would resolve a lazy import.
+    from blockstore.runtime.disk.master_key import MasterKeySource
+
 DEFAULT_PORT = 7440
 VARIABLES = (
     "BLOCKSTORE_CREDENTIALS",
+    *DISK_KEY_VARIABLES,
     "BLOCKSTORE_FORWARD",
     "BLOCKSTORE_LOG",
     "BLOCKSTORE_ORDINARY_TLS",
@@ -43,6 +49,8 @@ class EmbeddedLocation:
     accept_empty_disks: bool | tuple[Path, ...] = False
     memory_bytes: int | None = field(default=None, compare=False)
     """The memory budget while this process serves the store, or None for the default."""
+    key_source: MasterKeySource | None = field(default=None, compare=False)
+    """Where the key of an encrypted store comes from. None leaves that to the environment."""
 
     def __str__(self) -> str:
         return ", ".join(map(str, self.paths))

@@ -206,13 +206,14 @@ class LocalCluster:
         disks_per_node: int = 1,
         memory_bytes: int | None = None,
         n_machines: int | None = None,
+        master_keys: Sequence[bytes] = (),
     ) -> LocalCluster:
         """Create a cluster in an empty or missing directory, start it, and wait until every node is ready.
 
         On failure, everything created in the directory is removed. Each node is its own machine and zone,
         unless `n_machines` is given: then the nodes are assigned to that many machines in turn, without
         zones. If `first_port` is None, a free port range is chosen at random. `memory_bytes` is the budget of
-        each node.
+        each node. With `master_keys`, the nodes are encrypted, and the environment must supply one of them.
         """
         if n_nodes < 1:
             raise InvalidRequest(f"A cluster needs at least 1 node, not {n_nodes}.")
@@ -236,7 +237,7 @@ class LocalCluster:
             cluster = cls(directory, security, [])
             try:
                 for index in range(n_nodes):
-                    cluster._add(index, first_port, disks_per_node, memory_bytes, n_machines)
+                    cluster._add(index, first_port, disks_per_node, memory_bytes, n_machines, master_keys)
                 for node in cluster.nodes:
                     node.wait_ready()
                 if cluster.credentials is not None:
@@ -328,6 +329,7 @@ class LocalCluster:
         disks_per_node: int,
         memory_bytes: int | None,
         n_machines: int | None,
+        master_keys: Sequence[bytes],
     ) -> None:
         """Create and spawn node `index`.
 
@@ -353,6 +355,7 @@ class LocalCluster:
                 machine=machine,
                 security=self.security,
                 credentials_out=credentials,
+                master_keys=master_keys,
             )
             node = NodeId(1)
         else:
@@ -365,6 +368,7 @@ class LocalCluster:
                 disks=disks,
                 zone=zone,
                 machine=machine,
+                master_keys=master_keys,
             )
         self.nodes.append(LocalNode(node, directory, address, memory_bytes=memory_bytes))
         self.nodes[-1].spawn()

@@ -16,6 +16,7 @@ import trio
 
 from blockstore.codec.erasure import fastest_kernel
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK_NAME
+from blockstore.config import DISK_KEY_VARIABLES
 from blockstore.daemon.default_memory import follow_daemon_budget, read_daemon_budget
 from blockstore.daemon.disks.addition import AddDiskService
 from blockstore.daemon.disks.disk_set import is_gone, may_start_without_disks
@@ -164,8 +165,9 @@ def run_node(
     configure_logging()
     move = partial(relocate, listen=listen, advertise=advertise, detect_address=_detect_address)
     start_flags = StartFlags(has_moved=listen is not None or advertise is not None, is_copy=from_copy)
-    run = partial(_run, directory, metrics_override, ready_json, accept_empty_disks, move, start_flags)
-    remount = RemountWaiter(NodeDirectory(directory))
+    node_dir = NodeDirectory(directory)
+    run = partial(_run, node_dir, metrics_override, ready_json, accept_empty_disks, move, start_flags)
+    remount = RemountWaiter(node_dir)
     while True:
         try:
             with closing(MemoryClaim()) as claim, short_collections():
@@ -177,11 +179,11 @@ def run_node(
         if not trio.run(remount.wait):
             return
         # The operator's declarations, such as `accept_empty_disks`, applied only to the first start.
-        run = partial(_run, directory, None, False, False, lambda stored: stored, StartFlags())
+        run = partial(_run, node_dir, None, False, False, lambda stored: stored, StartFlags())
 
 
 async def _run(
-    directory: Path,
+    node_dir: NodeDirectory,
     metrics_override: tuple[str, int] | None,
     ready_json: bool,
     accept_empty_disks: bool,
@@ -197,11 +199,12 @@ async def _run(
         raise_descriptor_limit()
         keep_freed_memory()
         fastest_kernel()  # Load it now, before an upgrade can replace the files.
-        node_dir = NodeDirectory(directory)
         stored = node_dir.read()
         node_file = move(stored)
         if node_file.security == "embedded":
-            raise NotAStore(str(directory), "it is an embedded store, which cannot run as a daemon")
+            raise NotAStore(str(node_dir.path), "it is an embedded store, which cannot run as a daemon")
+        if node_dir.unlock(stored) is None and any(map(os.environ.get, DISK_KEY_VARIABLES)):
+            log.warning("disk_key_unused node=%d: The node was created without encryption.", stored.node)
         if node_file.host in WILDCARD_HOSTS:
             log.warning(
                 "Other machines cannot reach this node at %s. Pass its address with --advertise.",

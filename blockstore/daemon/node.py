@@ -476,6 +476,7 @@ class StorageNode:
             address.host_id,
             self.backend.curve_public,
             self._machine,
+            node_file.is_encrypted,
         )
 
     def disk_spaces(self) -> dict[DiskId, DiskSpace]:

@@ -1,6 +1,8 @@
-"""Whether this process is running a one-shot command, whose embedded store starts no expiry pass or copier.
+"""Whether this process is running a one-shot command or a scheduled job.
 
-A pass would delete objects and undo snapshots while the user is inspecting or correcting the rules.
+A command's embedded store starts no expiry pass or copier. A pass would delete objects and undo snapshots
+while the user is inspecting or correcting the rules. A job is a client of the process that started it, so it
+needs no disk key.
 """
 
 from __future__ import annotations
@@ -9,6 +11,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 
 _commands: list[None] = []  # One item per running command. Appending and popping are thread-safe.
+_jobs: list[None] = []
 
 
 @contextmanager
@@ -24,3 +27,17 @@ def one_shot_command() -> Generator[None]:
 def is_one_shot() -> bool:
     """Return True while the process runs a one-shot command."""
     return bool(_commands)
+
+
+@contextmanager
+def scheduled_job() -> Generator[None]:
+    """Mark the process as running a scheduled job until the block exits."""
+    _jobs.append(None)
+    try:
+        yield
+    finally:
+        _jobs.pop()
+
+
+def is_scheduled_job() -> bool:
+    return bool(_jobs)

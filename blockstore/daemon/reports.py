@@ -121,7 +121,9 @@ def build_vitals(
         ),
         read_file_system_id("/") if backend.host_id else "",
         tuple(
-            (disk, read_encryption(io.file_system)) for disk, io in disk_set.ios.items() if backend.host_id
+            (disk, "encrypted" if io.key is not None else read_encryption(io.file_system))
+            for disk, io in disk_set.ios.items()
+            if backend.host_id
         ),
     )
 

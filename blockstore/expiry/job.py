@@ -24,6 +24,7 @@ from blockstore.client.volume_settings import fetch_setting
 from blockstore.codec.messages import EXPIRY_SETTING, ExpiryRun, ExpiryState
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.health.checks.expiry import overdue_seconds
+from blockstore.daemon.one_shot import scheduled_job
 from blockstore.errors import BlockStoreError
 from blockstore.expiry.control_requests import (
     fetch_cluster_time,
@@ -105,7 +106,7 @@ def main() -> int:
     lower_priority()
     job = msgspec.json.decode(sys.stdin.buffer.read(), type=ExpiryJob)
     try:
-        with open_store(job.store, credentials=job.bundle or None, create=False) as store:
+        with scheduled_job(), open_store(job.store, credentials=job.bundle or None, create=False) as store:
             for name, volume in job.buckets:
                 bridge_of(store).run(partial(visit_bucket, name=name, volume=volume))
     except BlockStoreError as error:

@@ -20,7 +20,7 @@ from blockstore.backup.store_backup import lower_priority
 from blockstore.client.cluster import ClusterSession
 from blockstore.codec.messages import PeerAccess
 from blockstore.config import OPERATION_SECONDS
-from blockstore.daemon.one_shot import one_shot_command
+from blockstore.daemon.one_shot import one_shot_command, scheduled_job
 from blockstore.errors import BlockStoreError, Unavailable
 from blockstore.mirroring.control_requests import fetch_peer_access
 from blockstore.mirroring.copying.window import Window
@@ -96,7 +96,8 @@ def main() -> int:
     lower_priority()
     job = msgspec.json.decode(sys.stdin.buffer.read(), type=MirrorJob)
     try:
-        with one_shot_command():  # If this process takes over an embedded store, it starts no second copier.
+        # If this process takes over an embedded store, it starts no second copier.
+        with one_shot_command(), scheduled_job():
             trio.run(run_job, job)
     except Exception as error:
         print(describe_failure(error), file=sys.stderr)

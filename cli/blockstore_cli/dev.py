@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 import time
-from collections.abc import Generator, Set
+from collections.abc import Generator, Sequence, Set
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from types import FrameType
@@ -18,6 +18,7 @@ from blockstore.daemon.setup import setup
 from blockstore.daemon.setup.machine_name import read_machine_name
 from blockstore.daemon.setup.node_directory import NodeDirectory
 from blockstore.errors import AddressInUse, BlockStoreError, InvalidRequest, Unavailable
+from blockstore_cli.cluster.disk_key import encryption_options, read_master_keys
 from blockstore_cli.output import print_notice, print_result
 from blockstore_cli.quantities import MEMORY_SIZE
 from blockstore_cli.settings import LocalCommand, example
@@ -45,6 +46,7 @@ SETTLE_SECONDS_MAX = 20.0
     type=MEMORY_SIZE,
     help="Memory budget of each node, at least 256M. By default, they share a quarter of the machine's.",
 )
+@encryption_options
 def dev(
     n_nodes: int | None,
     n_machines: int | None,
@@ -52,6 +54,8 @@ def dev(
     plain: bool,
     port: int | None,
     memory: int | None,
+    encrypt: bool,
+    recovery_key: Path | None,
 ) -> None:
     """Run a local development cluster.
 
@@ -65,8 +69,13 @@ def dev(
     with ExitStack() as stack:
         if directory is None:
             directory = stack.enter_context(temporary_folder("blockstore-dev-"))
+        if LocalCluster.exists(directory):
+            master_keys = []
+            _check_keys(LocalCluster.open(directory), encrypt, recovery_key)
+        else:
+            master_keys = read_master_keys(encrypt, recovery_key, [directory])
         cluster = stack.enter_context(
-            _start_cluster(directory, n_nodes, n_machines, plain, port, memory_bytes)
+            _start_cluster(directory, n_nodes, n_machines, plain, port, memory_bytes, master_keys)
         )
         wait_until_settled(cluster)
         credentials = f" BLOCKSTORE_CREDENTIALS={cluster.credentials}" if cluster.credentials else ""
@@ -120,6 +129,18 @@ def _not_ready_reason(status: blockstore.Status, expected: Set[int]) -> str:
     return ""
 
 
+def _check_keys(cluster: LocalCluster, encrypt: bool, recovery_key: Path | None) -> None:
+    """Refuse a key that does not open an existing cluster, and options that would have no effect."""
+    if recovery_key is not None:
+        raise InvalidRequest(f"{cluster.directory} already holds a cluster. Omit --recovery-key.")
+    source = None
+    for node in cluster.nodes:
+        directory = NodeDirectory(node.directory, source)
+        if directory.exists() and directory.unlock(directory.read()) is None and encrypt:
+            raise InvalidRequest(f"{cluster.directory} already holds an unencrypted cluster. Omit --encrypt.")
+        source = directory.key_source
+
+
 @contextmanager
 def _start_cluster(
     directory: Path,
@@ -128,6 +149,7 @@ def _start_cluster(
     plain: bool,
     port: int | None,
     memory_bytes: int | None,
+    master_keys: Sequence[bytes],
 ) -> Generator[LocalCluster]:
     """Start the cluster in `directory`, creating it if necessary.
 
@@ -145,6 +167,7 @@ def _start_cluster(
             first_port=first,
             memory_bytes=memory_bytes,
             n_machines=n_machines,
+            master_keys=master_keys,
         ) as cluster:
             yield cluster
         return

@@ -18,6 +18,9 @@
     NODE_ZONE        The node's zone. The default is the advertised host name.
     NODE_METRICS_TOKEN_FILE
                      The file with the token that reveals names in metrics. It is optional.
+    NODE_ENCRYPT     With `true`, a new node is encrypted with the key in BLOCKSTORE_DISK_KEY_FILE.
+    NODE_RECOVERY_KEY_FILE
+                     The recovery key of a new encrypted node. It is optional.
 
 Without NODE_ADVERTISE, `start` runs a single-node S3 server instead, and `health` checks its readiness:
 
@@ -114,8 +117,15 @@ def start(options: list[str]) -> NoReturn:
         if (DATA / "store").exists():
             exit_with_usage_error(f"{DATA} holds an S3 server. Unset NODE_ADVERTISE, or mount a new volume.")
         zone = os.environ.get("NODE_ZONE") or own_address.rpartition(":")[0]
-        create_node(own_address, [str(NODE), *address_options, "--zone", zone])
+        create_node(own_address, [str(NODE), *address_options, "--zone", zone, *encryption_options()])
     os.execv(COMMAND, [COMMAND, "node", "start", str(NODE), *address_options, *copy_token(), *options])
+
+
+def encryption_options() -> list[str]:
+    if (value := os.environ.get("NODE_ENCRYPT") or "false") not in ("true", "false"):
+        exit_with_usage_error(f"NODE_ENCRYPT must be true or false, not {value!r}.")
+    recovery_key = os.environ.get("NODE_RECOVERY_KEY_FILE")
+    return ["--encrypt"] * (value == "true") + ([f"--recovery-key={recovery_key}"] if recovery_key else [])
 
 
 def copy_token() -> list[str]:

@@ -45,6 +45,7 @@ def test_error_survives_pickle_copy_and_wire(kind: type[BlockStoreError]) -> Non
         errors.LimitExceeded: errors.NoSpace,
         errors.ReadOnlyVolume: errors.PermissionDenied,
         errors.ObjectLocked: errors.PermissionDenied,
+        errors.KeyRefused: errors.PermissionDenied,
         NotBackedUp: errors.Corrupt,
         HistoryRefused: errors.InvalidRequest,
         OutdatedCluster: errors.InvalidRequest,

@@ -66,6 +66,7 @@ class NodeRecord(_Record, frozen=True, tag=2):
     level: int = 0  # The node's feature level. Older releases omit it.
     age: int = 0  # The minimum generation of the node's directories. Older releases omit it.
     machine: str = ""  # Nodes with the same name fail together. Empty if unnamed. Older releases omit it.
+    is_encrypted: bool = False  # Older releases omit it.
 
 
 class DiskRecord(_Record, frozen=True, tag=3):

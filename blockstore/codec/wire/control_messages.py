@@ -31,6 +31,7 @@ class NodeView(WireStruct, frozen=True):
         fingerprint: The fingerprint of the node's certificate. Empty without TLS, and for nodes that run
             release 0.1.0.
         machine: The name of the node's machine. Empty if it has none.
+        is_encrypted: True if the node encrypts its files with a disk key.
     """
 
     node: NodeId
@@ -43,6 +44,7 @@ class NodeView(WireStruct, frozen=True):
     disks: tuple[DiskId, ...]
     fingerprint: str = ""
     machine: str = ""
+    is_encrypted: bool = False
 
 
 @public("blockstore")

@@ -250,7 +250,7 @@ def node_view(views: Views, node: NodeRecord, is_live: bool) -> NodeView:
     disks = tuple(disk.disk for disk in views.disks_of(node.node))
     return NodeView(
         node.node, node.host, node.port, node.unix, node.host_id, node.zone, is_live, disks, node.fingerprint,
-        node.machine,
+        node.machine, node.is_encrypted,
     )  # fmt: skip
 
 

@@ -91,6 +91,7 @@ class NodeEndpoints:
     host_id: str
     curve_public: bytes
     machine: str = ""  # The name in the node's directory. It applies while the node's record has none.
+    is_encrypted: bool = False
 
 
 class CloneLineage(msgspec.Struct, frozen=True):
@@ -582,4 +583,5 @@ def _node_record(
     return NodeRecord(
         node, incarnation, listening.host, listening.port, listening.bus_port, listening.unix,
         listening.host_id, listening.curve_public, zone, fingerprint, state, level, age, machine,
+        listening.is_encrypted,
     )  # fmt: skip

@@ -71,10 +71,12 @@ async def join(
     bundle: credential.Bundle | None,
     request: JoinNode,
     bound: NodeEndpoint,
+    may_hold_encrypted: bool,
 ) -> tuple[JoinResponse, bytes]:
     """Send the join request to each seed in turn until one commits it. Retries are idempotent.
 
-    `bound` is the address that the new node will listen on.
+    `bound` is the address that the new node will listen on. Unless it `may_hold_encrypted` data, it refuses a
+    cluster with an encrypted node.
 
     Raises:
         InvalidRequest: A reachability check failed. The message names the node and the direction.
@@ -89,7 +91,10 @@ async def join(
             for host, port in seeds:
                 connection: RpcChannel = network.channel(Address(host, port))
                 try:
-                    await _check_all_reachable(network, connection, (request.host, request.port), clock)
+                    view = await _fetch_view_at(connection, clock)
+                    if not may_hold_encrypted:
+                        _check_unencrypted(view)
+                    await _check_all_reachable(network, connection, view, (request.host, request.port), clock)
                     if isinstance(request, ReplaceNodes):
                         connection = await _connect_to_leader(network, connection, clock)
                     response = await connection.call(request, (), Attempt(clock.now(), seconds=CALL_SECONDS))
@@ -189,14 +194,22 @@ def _open_network(clock: RealClock, bundle: credential.Bundle | None) -> RealNet
     )
 
 
+def _check_unencrypted(view: View) -> None:
+    for node in view.nodes:
+        if node.is_encrypted:
+            raise InvalidRequest(
+                f"Node {node.node} is encrypted, but this node would store copies of its data unencrypted."
+            ).with_remedy("Pass --encrypt, or --allow-unencrypted if that is intended.")
+
+
 async def _check_all_reachable(
-    network: Network, connection: RpcChannel, own: tuple[str, int], clock: RealClock
+    network: Network, connection: RpcChannel, view: View, own: tuple[str, int], clock: RealClock
 ) -> None:
     """Check that every live node responds at its advertised address.
 
     The joining node's `own` address is skipped. If another node has that address, the cluster reports it.
     """
-    for node in await _fetch_live_nodes(connection, clock):
+    for node in (node for node in view.nodes if node.live):
         if (node.host, node.port) == own or not (reason := await _probe_node(network, node, clock)):
             continue
         # Check that the node has not died in the meantime.

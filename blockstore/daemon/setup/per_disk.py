@@ -97,6 +97,8 @@ def join_per_disk(
     disk_class: str = "",
     replacing: ReplacementPlan | None = None,
     accept_loss: bool = False,
+    master_keys: Sequence[bytes] = (),
+    allows_unencrypted: bool = False,
 ) -> list[DiskNode]:
     """Create a node in `parent` for each disk that has none there, and return the nodes of all the disks.
 
@@ -123,7 +125,7 @@ def join_per_disk(
             directory, store=store, credentials=credentials, listen=chosen.listen, bus_port=chosen.bus_port,
             disks=[disk], zone=zone, advertise=chosen.advertise, metrics=chosen.metrics, machine=machine,
             certificate_index=certificates.pop(0), disk_class=disk_class, replacing=replacing,
-            accept_loss=accept_loss,
+            accept_loss=accept_loss, master_keys=master_keys, allows_unencrypted=allows_unencrypted,
         )  # fmt: skip
         siblings[directory], owners[disk.resolve()] = NodeDirectory(directory).read(), directory
         on_joined(_disk_node(disk, directory, siblings[directory], is_new=True))

@@ -31,6 +31,7 @@ from blockstore.gateway.s3.buckets.cors import WITHOUT_ORIGIN, BucketCors
 from blockstore.gateway.s3.encryption import (
     AES256,
     ENCRYPTION_HEADER,
+    DiskEncryption,
     check_encryption,
     get_encryption,
     put_encryption,
@@ -116,7 +117,7 @@ class S3Service:
         self._public, self._domains = frozenset(public), with_local_domains(domains)
         self._local_endpoints = LocalEndpoints(buckets, domains)
         self._access = access = PublicAccess(settings, public, allows_policies=allows_policies)
-        self._has_encrypted_disks = has_encrypted_disks
+        self._disks = disks = DiskEncryption(store, is_declared=has_encrypted_disks)
         self._cors = BucketCors(buckets, settings, self._domains)
         self._id, self._numbers = secrets.token_hex(4), itertools.count(1)
 
@@ -134,12 +135,8 @@ class S3Service:
             S3Operation.DELETE_BUCKET_ENCRYPTION: delete_absent_setting,
             S3Operation.DELETE_BUCKET_REPLICATION: delete_absent_setting,
             S3Operation.DELETE_BUCKET_WEBSITE: delete_absent_setting,
-            S3Operation.GET_BUCKET_ENCRYPTION: partial(
-                get_encryption, buckets=buckets, has_encrypted_disks=has_encrypted_disks
-            ),
-            S3Operation.PUT_BUCKET_ENCRYPTION: partial(
-                put_encryption, buckets=buckets, has_encrypted_disks=has_encrypted_disks
-            ),
+            S3Operation.GET_BUCKET_ENCRYPTION: partial(get_encryption, buckets=buckets, disks=disks),
+            S3Operation.PUT_BUCKET_ENCRYPTION: partial(put_encryption, buckets=buckets, disks=disks),
             S3Operation.GET_BUCKET_ACCELERATE: get_fixed_setting,
             S3Operation.GET_BUCKET_LOGGING: get_fixed_setting,
             S3Operation.GET_BUCKET_NOTIFICATION: get_fixed_setting,
@@ -263,7 +260,7 @@ class S3Service:
         if question is not None:
             await policies.check_policy(call, question, self._buckets, self._access)
         if operation.changes and ENCRYPTION_HEADER in call.headers:
-            check_encryption(call.headers[ENCRYPTION_HEADER], has_encrypted_disks=self._has_encrypted_disks)
+            await check_encryption(call.headers[ENCRYPTION_HEADER], self._disks)
         with acting_for("" if call.key is None else call.key.name):
             if (in_bucket := self._bucket_handlers.get(operation)) is None:
                 return await self._store_handlers[operation](call)
@@ -283,7 +280,7 @@ class S3Service:
                 raise missing from None
             except VersionIsMarker as marker:
                 raise marker_error(marker) from None
-        if self._has_encrypted_disks and operation in _REPORTING_ENCRYPTION:
+        if operation in _REPORTING_ENCRYPTION and await self._disks.may_report():
             response.headers[ENCRYPTION_HEADER] = AES256
         return response
 

@@ -19,8 +19,10 @@ SECRET_FILE_BYTES_MAX = 1 * MiB
 """A credential bundle is about 3 KiB. A much larger file is the wrong one and is not loaded."""
 
 
-def read_secret_file(path: str, description: str) -> bytes:
+def read_secret_file(path: str, description: str, *, allows_group: bool = False) -> bytes:
     """Return the content of a secret file, which error messages call `description`.
+
+    With `allows_group`, the file's group may read it.
 
     Raises:
         PermissionDenied: This user cannot read the file, or other users can access it.
@@ -43,7 +45,7 @@ def read_secret_file(path: str, description: str) -> bytes:
         mode = os.fstat(fd).st_mode
         if not stat.S_ISREG(mode):
             raise InvalidRequest(f"The {description} {path!r} is not a regular file.")
-        if mode & 0o077:
+        if mode & (0o027 if allows_group else 0o077):
             raise PermissionDenied(
                 f"The {description} {path!r} contains a secret but is accessible to other users."
             ).with_remedy(f"Run `chmod 600 {shlex.quote(path)}`.")

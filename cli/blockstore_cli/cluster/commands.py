@@ -22,6 +22,7 @@ from blockstore_cli.cluster.accept_loss import accept_loss
 from blockstore_cli.cluster.backup_report import backups_report, format_backup_table
 from blockstore_cli.cluster.disk_check import confirm_disks, yes_option
 from blockstore_cli.cluster.disk_class import class_option
+from blockstore_cli.cluster.disk_key import encryption_options, read_master_keys
 from blockstore_cli.cluster.events import events
 from blockstore_cli.cluster.machine_report import format_machine_table, machines_report
 from blockstore_cli.cluster.machines import (
@@ -115,6 +116,7 @@ cluster.add_command(upgrade_check)
 @click.option(
     "--credentials-out", type=click.Path(path_type=Path), help="File to write the admin credential to."
 )
+@encryption_options
 @yes_option
 def init(
     directory: Path,
@@ -129,6 +131,8 @@ def init(
     disk_class: str,
     plain: bool,
     credentials_out: Path | None,
+    encrypt: bool,
+    recovery_key: Path | None,
     yes: bool,
 ) -> None:
     """Create a new cluster with one node.
@@ -136,6 +140,7 @@ def init(
     DIRECTORY will hold the node's files. Start the node with `node start`. When run as root, the command
     gives the new files and the --disk directories to the Unix user who owns DIRECTORY.
     """
+    master_keys = read_master_keys(encrypt, recovery_key, [directory, *disks])
     confirm_disks(disks, directory, yes)
     security: setup.Security = "plain" if plain else "tls"
     created = setup.init_cluster(
@@ -151,6 +156,7 @@ def init(
         metrics=metrics,
         machine=machine,
         disk_class=disk_class,
+        master_keys=master_keys,
     )
     if advertise is None:
         _print_advertised_address(listen, created.address)
@@ -218,6 +224,10 @@ def init(
 @class_option
 @replace_option
 @accept_loss_option
+@encryption_options
+@click.option(
+    "--allow-unencrypted", is_flag=True, help="Join without --encrypt although a node is encrypted."
+)
 @click.option("--yes", is_flag=True, help="Do not ask before using a shared file system or accepting a loss.")
 def join(
     directory: Path,
@@ -232,6 +242,9 @@ def join(
     is_per_disk: bool,
     targets: tuple[str, ...],
     accept_loss: bool,
+    encrypt: bool,
+    recovery_key: Path | None,
+    allow_unencrypted: bool,
     yes: bool,
 ) -> None:
     """Add this machine to a cluster as a new node.
@@ -250,6 +263,8 @@ def join(
     """
     if accept_loss and not targets:
         raise click.UsageError("--accept-loss requires --replace.")
+    is_plain = allow_unencrypted and not encrypt and recovery_key is None
+    master_keys = [] if is_plain else read_master_keys(encrypt, recovery_key, [directory, *disks])
     location = settings().cluster()
     store = "tcp://" + ",".join(f"{seed.host}:{seed.port}" for seed in location.seeds)
     credentials = Path(location.credentials) if location.credentials else None
@@ -271,6 +286,7 @@ def join(
             directory, store=store, credentials=credentials, disks=disks, zone=levels,
             addresses=per_disk.NodeAddresses(listen, advertise, bus_port, metrics), machine=machine,
             on_joined=print_joined, disk_class=disk_class, replacing=plan, accept_loss=accept_loss,
+            master_keys=master_keys, allows_unencrypted=allow_unencrypted,
         )  # fmt: skip
         warn_about_machine_name(nodes[-1].directory, store)
         print_disk_nodes(directory, machine, nodes, report_replaced(plan))
@@ -289,6 +305,8 @@ def join(
         disk_class=disk_class,
         replacing=plan,
         accept_loss=accept_loss,
+        master_keys=master_keys,
+        allows_unencrypted=allow_unencrypted,
     )
     replaced = report_replaced(plan)
     warn_about_machine_name(directory, store)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from contextlib import suppress
 
 import click
 
 from blockstore.client.location import EmbeddedLocation
+from blockstore.config import DISK_KEY_FILE_VARIABLE
 from blockstore.errors import InvalidRequest
 from blockstore.formatting import escape_name
 from blockstore.sync.protected import CREDENTIALS_IN_USE, STORE_IN_USE, protecting
@@ -18,6 +20,8 @@ from blockstore_cli.settings import settings
 def protect_own_files(extra_paths: Mapping[str, str] | None = None) -> None:
     """Protect the store, the credentials and `extra_paths` (descriptions by path) until the command exits."""
     paths = dict(extra_paths or {})
+    if key_file := os.environ.get(DISK_KEY_FILE_VARIABLE):
+        paths[os.path.expanduser(key_file)] = CREDENTIALS_IN_USE
     with suppress(InvalidRequest):  # Restoring a backup to a directory needs no store.
         location = settings().location()
         if isinstance(location, EmbeddedLocation):

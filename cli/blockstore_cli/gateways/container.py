@@ -14,11 +14,13 @@ from pathlib import Path
 from typing import Final
 
 import blockstore
-from blockstore.daemon.setup.node_directory import sync_directory
+from blockstore.daemon.setup.node_directory import NodeDirectory, refuse_unused_key, sync_directory
 from blockstore.errors import InvalidRequest, NotFound, of_path
 from blockstore.portability import SYSTEM_NAMES
 from blockstore.text_file import decode_text_file
+from blockstore_cli.cluster.disk_key import read_master_keys
 from blockstore_cli.output import print_notice
+lazy from blockstore.daemon.setup.setup import init_embedded
 
 STORE: Final = "store"
 KEY_MARKERS: Final = "environment-keys"
@@ -34,7 +36,7 @@ _MINIO_NAMES: Final = {
 }
 _NAMES: Final = {
     *_MINIO_NAMES.values(), "S3_BUCKETS", "S3_PUBLIC_BUCKETS", "S3_ALLOW_PUBLIC_POLICIES", "S3_TLS_FILE",
-    "S3_ACCESS_LOG",
+    "S3_ACCESS_LOG", "S3_ENCRYPT",
 }  # fmt: skip
 _is_service_link = re.compile(r"\w+_(PORT(_\d+_\w+)?|SERVICE_(HOST|PORT\w*))").fullmatch
 """Kubernetes sets these variables for a service named `minio` or `s3`."""
@@ -46,6 +48,7 @@ class ContainerConfig:
     secret: str = field(repr=False)
     buckets: tuple[str, ...]
     serve_options: tuple[str, ...]
+    is_encrypted: bool
 
 
 def prepare_server(data: Path, environment: Mapping[str, str]) -> list[str]:
@@ -56,6 +59,7 @@ def prepare_server(data: Path, environment: Mapping[str, str]) -> list[str]:
             f"The S3 server keeps its store in {location}. Set BLOCKSTORE to that, or unset it."
         )
     _check_volume(data)
+    _check_encryption(NodeDirectory(location), is_requested=config.is_encrypted)
     with blockstore.open(location) as store:
         _apply_key(store, config, data / KEY_MARKERS)
         existing = {view.name for view in store.buckets()}
@@ -64,6 +68,25 @@ def prepare_server(data: Path, environment: Mapping[str, str]) -> list[str]:
             print_notice(f"Created bucket {name!r}.")
     addresses = ["--listen", "0.0.0.0:9000", "--web", "0.0.0.0:9001"]
     return ["s3", "serve", "--store", location, *addresses, *config.serve_options]
+
+
+def _check_encryption(directory: NodeDirectory, *, is_requested: bool) -> None:
+    """Create an encrypted store if one is requested, and refuse a plain one in its place."""
+    if not directory.exists():
+        if is_requested:
+            init_embedded([directory.path], read_master_keys(True, None, [directory.path]))
+        else:
+            refuse_unused_key(directory.path, "Set S3_ENCRYPT=true")
+    elif is_requested and not directory.read().is_encrypted:
+        raise InvalidRequest(
+            f"S3_ENCRYPT is set, but the store in {directory.path} is not encrypted. Migrate its data."
+        )
+
+
+def _read_switch(values: Mapping[str, str], name: str) -> bool:
+    if (value := values.get(name, "false")) not in ("true", "false"):
+        raise InvalidRequest(f"{name} must be true or false, not {value!r}.")
+    return value == "true"
 
 
 def _read_config(environment: Mapping[str, str]) -> ContainerConfig:
@@ -88,14 +111,10 @@ def _read_config(environment: Mapping[str, str]) -> ContainerConfig:
     options.append(f"--access-log={values.get('S3_ACCESS_LOG', '-')}")
     options += [f"--public={name}" for name in split("S3_PUBLIC_BUCKETS")]
     options += [f"--domain={name}" for name in split("S3_DOMAINS")]
-    allows_policies = values.get("S3_ALLOW_PUBLIC_POLICIES", "false")
-    if allows_policies not in ("true", "false"):
-        raise InvalidRequest(f"S3_ALLOW_PUBLIC_POLICIES must be true or false, not {allows_policies!r}.")
-    if allows_policies == "true":
+    if _read_switch(values, "S3_ALLOW_PUBLIC_POLICIES"):
         options.append("--allow-public-policies")
-    return ContainerConfig(
-        key_id, secret, (*split("S3_BUCKETS"), *split("S3_PUBLIC_BUCKETS")), tuple(options)
-    )
+    buckets = (*split("S3_BUCKETS"), *split("S3_PUBLIC_BUCKETS"))
+    return ContainerConfig(key_id, secret, buckets, tuple(options), _read_switch(values, "S3_ENCRYPT"))
 
 
 def _read_required(values: Mapping[str, str], name: str) -> str:

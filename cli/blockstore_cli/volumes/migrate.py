@@ -37,6 +37,9 @@ STATES = {
 @click.argument("volumes", nargs=-1, metavar="[VOLUME]...")
 @click.option("--to", metavar="LOCATION", help="Target store: a directory or tcp://host:port.")
 @click.option("--to-credentials", metavar="FILE", help="Admin credential of the target cluster.")
+@click.option(
+    "--to-key", metavar="FILE", help="Disk key of an embedded target. A new one is encrypted with it."
+)
 @click.option("--create", is_flag=True, help="Create an embedded store in the target directory.")
 @click.option("--policy", help="Storage policy of the copies. Defaults to the target's default policy.")
 @click.option("--finish", is_flag=True, help="Make the source read-only and the target writable.")
@@ -48,6 +51,7 @@ def migrate(
     volumes: tuple[str, ...],
     to: str | None,
     to_credentials: str | None,
+    to_key: str | None,
     create: bool,
     policy: str | None,
     finish: bool,
@@ -66,10 +70,10 @@ def migrate(
     if finish + cancel + status > 1 or (dry_run and cancel):
         raise click.UsageError("Choose one of --finish, --cancel and --status. --dry-run excludes --cancel.")
     if cancel or status:
-        if create or any(value is not None for value in (to, to_credentials, policy)):
+        if create or any(value is not None for value in (to, to_credentials, to_key, policy)):
             raise click.UsageError(
                 "--cancel and --status act on this store's volumes, whatever their target. "
-                "Omit --to, --to-credentials, --create and --policy."
+                "Omit --to, --to-credentials, --to-key, --create and --policy."
             )
         _show_states(volumes, cancels=cancel)
         return
@@ -89,7 +93,7 @@ def migrate(
             selection = ", ".join(volumes) or "all volumes"
             confirm(f"Make {selection} read-only in {settings().location()} and writable in {location}", yes)
         stand_in = stack.enter_context(tempfile.TemporaryDirectory()) if create and dry_run else None
-        with _open_target(location, create, stand_in) as target:
+        with _open_target(location, create, stand_in, to_key) as target:
             try:
                 result = source.migrate(
                     target,
@@ -115,10 +119,12 @@ def migrate(
 
 
 def _open_target(
-    location: ClusterLocation | EmbeddedLocation, create: bool, stand_in: str | None
+    location: ClusterLocation | EmbeddedLocation, create: bool, stand_in: str | None, key: str | None
 ) -> blockstore.Store:
     """Open the target. A dry run creates a missing store in the directory `stand_in` instead."""
     if isinstance(location, ClusterLocation):
+        if key is not None:
+            raise click.UsageError("--to-key applies only to an embedded target.")
         try:
             return blockstore.connect(str(location), credentials=location.credentials)
         except BlockStoreError as error:
@@ -130,10 +136,10 @@ def _open_target(
     ):
         raise InvalidRequest(f"{path} lies inside the source, and would be deleted with it. Choose another.")
     try:
-        return blockstore.open(path, create=create and not stand_in)
+        return blockstore.open(path, create=create and not stand_in, key=key)
     except NotAStore as error:
         if stand_in:
-            return blockstore.open(stand_in)
+            return blockstore.open(stand_in, key=key)
         if not create:
             error.next_step = "Pass --create to start a store there. A cluster's address begins with tcp://."
         raise

@@ -108,7 +108,7 @@ def test_disk_is_added_to_running_node(tmp_path, capsys):
 
 
 async def format_as(path, number, cluster):
-    async with open_real_disk(path) as disk:
+    async with open_real_disk(path, key=None) as disk:
         await disk.offload(lambda: format_disk(disk, number, cluster))
 
 

@@ -39,7 +39,7 @@ class FragmentModel:
 
     def __init__(self, lengths: list[list[int]], tenant: int = 1) -> None:
         self.chunk = ChunkId(VolumeId(1), 1, tenant)
-        self.fragment = Fragment.create(self.chunk, SPEC, FREE)
+        self.fragment = Fragment.create(self.chunk, SPEC, FREE, key=None)
         self.file = bytearray(LOG_START + FRAGMENT_LOG_BYTES + MiB)
         self.ends = [0]
         for batch in lengths:
@@ -154,7 +154,7 @@ def test_previous_content_of_a_slot_is_never_visible(old: list[list[int]], new: 
     earlier = FragmentModel(old, tenant=1)
     free = earlier.fragment.free()
     later = FragmentModel(new, tenant=2)
-    later.fragment = Fragment.create(later.chunk, SPEC, free)
+    later.fragment = Fragment.create(later.chunk, SPEC, free, key=None)
     later.file[:] = earlier.file
     later.ends = [0]
     for batch in new:

@@ -110,7 +110,7 @@ async def test_write_to_a_replaced_directory_fails_and_spares_the_new_files(
     monkeypatch.setattr(real_file, "PRESENCE_SECONDS", 0.0)
     path = tmp_path / "disk"
     path.mkdir()
-    async with real_disk.open_real_disk(path) as disk:
+    async with real_disk.open_real_disk(path, key=None) as disk:
         file = disk.open("slot", MiB)
         shutil.copytree(path.rename(tmp_path / "away"), path)
         send, outcomes = trio.open_memory_channel[object](1)
@@ -124,7 +124,7 @@ async def test_write_to_a_replaced_directory_fails_and_spares_the_new_files(
 async def test_bare_mount_point_has_no_size(tmp_path: Path) -> None:
     path = tmp_path / "mount"
     path.mkdir()
-    async with real_disk.open_real_disk(path) as disk:
+    async with real_disk.open_real_disk(path, key=None) as disk:
         path.rename(tmp_path / "away")
         path.mkdir()
         with pytest.raises(DiskFailed):
@@ -134,7 +134,7 @@ async def test_bare_mount_point_has_no_size(tmp_path: Path) -> None:
 async def test_directory_is_not_recreated_below_the_mount_point(tmp_path: Path) -> None:
     path = tmp_path / "disk"
     path.mkdir()
-    async with real_disk.open_real_disk(path) as disk:
+    async with real_disk.open_real_disk(path, key=None) as disk:
         path.rename(tmp_path / "away")
         with pytest.raises(DiskFailed):
             disk.replace_file("scrub", b"progress")

@@ -31,7 +31,7 @@ async def test_reads_combine_writes_with_the_original(tmp_path, seed):
         offsets = (page * PAGE_BYTES + random.choice((-1, 0, 1, 500)) for page in pages)
         return sorted(min(abs(offset), len(expected)) for offset in offsets)
 
-    async with open_copy_on_write_disk(tmp_path) as disk:
+    async with open_copy_on_write_disk(tmp_path, key=None) as disk:
         with closing(disk.open("file")) as earlier:
             for step in range(20):
                 with closing(disk.open("file")) as file:
@@ -50,7 +50,7 @@ async def test_reads_combine_writes_with_the_original(tmp_path, seed):
 async def test_read_error_affects_only_original_pages(tmp_path, monkeypatch):
     (tmp_path / "file").write_bytes(b"a" * 2 * PAGE_BYTES)
     monkeypatch.setattr(os, "preadv", Mock(side_effect=OSError(errno.EIO, "bad sector")))
-    async with open_copy_on_write_disk(tmp_path) as disk:
+    async with open_copy_on_write_disk(tmp_path, key=None) as disk:
         with closing(disk.open("file")) as file:
             file.write([FileWrite(0, [b"b" * PAGE_BYTES])])
             with pytest.raises(BlockStoreError):

@@ -64,10 +64,10 @@ uses_disk_space = pytest.mark.parametrize("disk", ["real", "sim"], indirect=True
 @pytest.fixture(params=["real", "private", "sim"])
 async def disk(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[DiskIo]:
     if request.param == "real":
-        async with open_real_disk(tmp_path) as real:
+        async with open_real_disk(tmp_path, key=None) as real:
             yield real
     elif request.param == "private":
-        async with open_copy_on_write_disk(tmp_path) as private:
+        async with open_copy_on_write_disk(tmp_path, key=None) as private:
             yield private
         assert not os.listdir(tmp_path), "writes must stay in memory"
     else:
@@ -194,7 +194,7 @@ async def test_closing_waits_for_what_was_submitted(disk: DiskIo) -> None:
 
 
 async def test_descriptor_exhaustion_raises_busy(tmp_path: Path) -> None:
-    async with open_real_disk(tmp_path) as disk:
+    async with open_real_disk(tmp_path, key=None) as disk:
         disk.open("file", 4 * KiB).close()
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (0, hard))
@@ -236,7 +236,7 @@ async def test_read_stored_accepts_unaligned_ranges(disk: DiskIo) -> None:
 
 async def test_read_stored_fails_for_deleted_file(tmp_path: Path) -> None:
     """Ordinary reads still succeed while the file is open."""
-    async with open_real_disk(tmp_path) as disk:
+    async with open_real_disk(tmp_path, key=None) as disk:
         file = disk.open("file", 64 * KiB)
         (tmp_path / "file").unlink()
         assert await read(file, 0, 3) == bytes(3)
@@ -300,22 +300,22 @@ async def test_oversized_file_raises_no_space_and_leaves_nothing(disk: DiskIo) -
 
 
 async def test_second_open_is_refused_even_in_same_process(tmp_path: Path) -> None:
-    async with open_real_disk(tmp_path):
+    async with open_real_disk(tmp_path, key=None):
         with pytest.raises(StoreLocked) as refused:
-            async with open_real_disk(tmp_path):
+            async with open_real_disk(tmp_path, key=None):
                 pass
         assert refused.value.fields == (str(tmp_path), os.getpid())
-    async with open_real_disk(tmp_path):
+    async with open_real_disk(tmp_path, key=None):
         pass
     with pytest.raises(NotFound):
-        async with open_real_disk(tmp_path / "nowhere"):
+        async with open_real_disk(tmp_path / "nowhere", key=None):
             pass
 
 
 async def test_write_error_is_permanent_for_handle(tmp_path: Path) -> None:
     """/dev/full refuses every write, and a sync of nothing written would succeed."""
     (tmp_path / "full").symlink_to("/dev/full")
-    async with open_real_disk(tmp_path) as disk:
+    async with open_real_disk(tmp_path, key=None) as disk:
         file = disk.open("full")
         assert isinstance(await written(file, FileWrite(0, (b"lost",))), NoSpace)
         assert isinstance(await written(file), NoSpace)
@@ -325,7 +325,7 @@ async def test_write_error_is_permanent_for_handle(tmp_path: Path) -> None:
 
 
 async def test_file_size_limit_raises_no_space(tmp_path: Path) -> None:
-    async with open_real_disk(tmp_path) as disk:
+    async with open_real_disk(tmp_path, key=None) as disk:
         file = disk.open("short", 64 * KiB)
         assert not disk.is_out_of_space
         soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
@@ -350,7 +350,7 @@ async def test_quota_raises_no_space_and_file_stays_usable(
     def refuse(fd: int, start: int, end: int) -> None:
         raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
 
-    async with open_real_disk(tmp_path) as disk:
+    async with open_real_disk(tmp_path, key=None) as disk:
         file = disk.open("file", 1 * MiB, ((0, 4096),))
         with monkeypatch.context() as patched:
             patched.setattr(fallocate, "allocate", refuse)
@@ -544,7 +544,7 @@ async def test_rewrite_file_works_in_place_on_full_disk(
 async def test_nothing_is_created_in_a_directory_that_replaced_the_disk(tmp_path):
     path = tmp_path / "mount"
     path.mkdir()
-    async with open_real_disk(path) as disk:
+    async with open_real_disk(path, key=None) as disk:
         path.rename(tmp_path / "away")
         path.mkdir()
         with pytest.raises(DiskFailed):

@@ -24,7 +24,7 @@ async def disk_and_files(
     request: pytest.FixtureRequest, tmp_path: Path
 ) -> AsyncIterator[tuple[DiskIo, LocalFiles]]:
     if request.param == "real":
-        async with open_real_disk(tmp_path) as disk:
+        async with open_real_disk(tmp_path, key=None) as disk:
             yield disk, RealLocalFiles("this machine")
     else:
         simulated = SimDisk(Random(1), path="machine/disk")
@@ -80,7 +80,7 @@ async def test_disk_opened_by_relative_path_is_readable_after_chdir(
 ) -> None:
     (tmp_path / "disk").mkdir()
     monkeypatch.chdir(tmp_path)
-    async with open_real_disk("disk") as disk:
+    async with open_real_disk("disk", key=None) as disk:
         disk.open("data", 64 * KiB).write([FileWrite(0, (b"bytes",))])
         monkeypatch.chdir("/")
         result = memoryview(bytearray(5))

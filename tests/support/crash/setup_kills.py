@@ -37,6 +37,7 @@ from blockstore.daemon.setup.embedded_recovery import rebuild_first_directory
 from blockstore.daemon.setup.node_directory import NodeDirectory, NodeFile
 from blockstore.errors import NotAStore
 from blockstore.ids import DiskId, NodeId
+from tests.support.disk_keys import write_key
 from tests.support.simulator.disk import SimDisk
 
 CALLS = (
@@ -85,6 +86,20 @@ class EmbeddedScenario(SetupScenario):
         setup.init_embedded([directory / "node", directory / "other"])
 
 
+class EncryptedScenario(SetupScenario):
+    """Every attempt has a data key of its own."""
+
+    def make(self, directory: Path) -> None:
+        setup.init_embedded([directory / "node", directory / "other"], [bytes(32)])
+
+    def check_images(self, directory: Path, facts: NodeFile) -> None:
+        def use() -> None:
+            with blockstore.open(directory / "node", key=write_key(directory / "key", bytes(32))) as store:
+                store.create_bucket("b").put("x", b"1")
+
+        assert in_child(use) == 0
+
+
 class RebuildScenario(SetupScenario):
     """Rebuilds the lost first directory of a store from the second."""
 
@@ -102,7 +117,7 @@ class RebuildScenario(SetupScenario):
         shutil.copytree(template / "other", directory / "other")
 
     def make(self, directory: Path) -> None:
-        rebuild_first_directory([directory / "node", directory / "other"])
+        rebuild_first_directory(NodeDirectory(directory / "node"), [directory / "node", directory / "other"])
 
     def check_images(self, directory: Path, facts: NodeFile) -> None:
         def read() -> None:
@@ -182,6 +197,7 @@ def _snapshot() -> bytes:
 SCENARIOS: dict[str, SetupScenario] = {
     "init": InitScenario(),
     "embedded": EmbeddedScenario(),
+    "encrypted": EncryptedScenario(),
     "remake": RebuildScenario(),
     "join": JoinScenario(),
     "role-join": RoleJoinScenario(),

@@ -33,7 +33,8 @@ class FragmentFile:
         """Return the file offsets at which the record log and the data end."""
         header = self.header
         log = self.disk.peek(self.name, LOG_START, DATA_START - LOG_START)
-        records = decode_records(log, record_seed(header.chunk, header.slot, header.tenancy), header.tenancy)
+        seed = record_seed(header.chunk, header.slot, header.tenancy, header.salt)
+        records = decode_records(log, seed, header.tenancy)
         if not records:
             return LOG_START, DATA_START
         last = records[-1]

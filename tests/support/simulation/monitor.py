@@ -107,6 +107,7 @@ class ClusterMonitor:
                     length = fragment.length
                     if fragment.sealed and (again or not self.claims.knows_sealed(disk, chunk, length)):
                         data = mounted.peek(file_name(fragment.slot), DATA_START, length)
+                        data = data if fragment.cipher is None else fragment.cipher.apply(0, data)
                         self.claims.see_sealed(disk, chunk, length, zlib.crc32(data))
 
     @contextmanager

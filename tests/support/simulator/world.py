@@ -10,6 +10,7 @@ from __future__ import annotations
 import random
 import zlib
 from collections.abc import Awaitable, Callable
+from copy import copy
 from functools import partial
 from typing import Protocol
 
@@ -26,6 +27,7 @@ from tests.support.simulator.bus import BusFaults
 from tests.support.simulator.bus import SimBusCarrier as BusCarrier
 from tests.support.simulator.clock import MachineClock
 from tests.support.simulator.disk import PowerLost, SimDisk
+from tests.support.simulator.encryption import create_key
 from tests.support.simulator.link_rates import Direction, LinkRates
 from tests.support.simulator.net import LinkFaults
 from tests.support.simulator.net import SimRpcCarrier as LaneCarrier
@@ -267,7 +269,10 @@ class SimMachine:
         disk = self.disks.get(directory)
         if disk is None:
             path = f"{self.name}/{directory}"
-            disk = self.disks[directory] = SimDisk(self.fork(), self.clock, path=path, after=self._after)
+            rng = self.fork()
+            seed = copy(rng).getrandbits(64)  # Half of the disks are encrypted.
+            key = create_key(seed) if seed % 2 else None
+            disk = self.disks[directory] = SimDisk(rng, self.clock, path=path, after=self._after, key=key)
         return disk
 
     def open_network(self) -> MemoryNetwork:

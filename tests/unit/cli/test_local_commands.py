@@ -58,7 +58,7 @@ def test_cluster_init_forwards_options(say: ScriptedCommands, monkeypatch: pytes
     options = {
         "name": "lab", "listen": "10.0.0.1:7440", "bus_port": 99, "disks": (Path("a"), Path("b")),
         "zone": ("hall", "rack"), "security": "tls", "credentials_out": Path("keys/admin.pem"),
-        "advertise": None, "metrics": "10.0.0.1:7442", "machine": "m", "disk_class": "",
+        "advertise": None, "metrics": "10.0.0.1:7442", "machine": "m", "disk_class": "", "master_keys": [],
     }  # fmt: skip
     assert calls.pop() == ((Path("n"),), options)
     assert say.json(line) == {
@@ -72,7 +72,7 @@ def test_cluster_init_forwards_options(say: ScriptedCommands, monkeypatch: pytes
     usual = {
         "name": "blockstore", "listen": "127.0.0.1:7440", "bus_port": None, "disks": (), "zone": (),
         "security": "plain", "credentials_out": None, "advertise": None, "metrics": "default",
-        "machine": "host", "disk_class": "",
+        "machine": "host", "disk_class": "", "master_keys": [],
     }  # fmt: skip
     assert calls.pop() == ((Path("n"),), usual)
 
@@ -93,7 +93,7 @@ def test_cluster_join_forwards_options(say: ScriptedCommands, monkeypatch: pytes
             "listen": "10.0.0.4:7440",
             "bus_port": 99, "disks": (Path("a"),), "zone": ("hall", "rack"),
             "advertise": "outside:7440", "metrics": "*:7442", "machine": "host", "disk_class": "",
-            "replacing": None, "accept_loss": False,
+            "replacing": None, "accept_loss": False, "master_keys": [], "allows_unencrypted": False,
         },
     )  # fmt: skip
     assert say.json(line) == {"node": 4, "address": "10.0.0.4:7440", "dir": "n", "machine": "host"}
@@ -304,7 +304,7 @@ def test_dev_prints_address_and_exited_nodes(
     assert re.fullmatch(r"Node 2 .*/c/2/log.*\nNo space\.\nStopping.*\n", say.err)
     assert cluster.is_stopped
     (directory, n_nodes), others = calls.pop()
-    assert {"n": n_nodes, **others} == {"n_machines": None, **made_with}
+    assert {"n": n_nodes, **others} == {"n_machines": None, "master_keys": [], **made_with}
     assert not directory.exists()  # the directory was temporary
     assert [number for (number, _), _ in handlers] == [signal.SIGTERM, signal.SIGHUP]
     for (number, handler), _ in tuple(handlers):  # each acts like Ctrl-C

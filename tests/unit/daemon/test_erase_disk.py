@@ -9,7 +9,7 @@ from blockstore.runtime.disk.real_disk import open_real_disk
 
 async def test_unreadable_and_foreign_files_stay(tmp_path) -> None:
     kept = ["00000002.unreadable", "00000003.bak"]
-    async with open_real_disk(tmp_path) as disk:
+    async with open_real_disk(tmp_path, key=None) as disk:
         format_disk(disk, 1, "0" * 32)
         for name in ("00000001", "pulse", *kept):
             disk.replace_file(f"fragments/{name}", b"content")

@@ -48,7 +48,7 @@ async def serve_as(bundle: Bundle, received: list[Message]) -> AsyncIterator[int
 
 async def join(port: int) -> None:
     request = JoinNode(NODE.der, HOST, 0, 0, "", "", b"", (), (), RequestId(SessionId(1), 1))
-    await joining.join([(HOST, port)], CLIENT, request, NodeEndpoint(HOST, 0, 0))
+    await joining.join([(HOST, port)], CLIENT, request, NodeEndpoint(HOST, 0, 0), False)
 
 
 async def plan_nodes_per_disk(port: int) -> None:

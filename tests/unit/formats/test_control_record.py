@@ -46,7 +46,7 @@ RECORDS: list[tuple[ControlRecord, str]] = [
     ),
     (
         NodeRecord(NodeId(2), 3, "h", 7440, 7441, "/u", "m", b"k", ("r1", "h1"), "ff", "active", 1, 4, "x"),
-        "019f020203a168cd1d10cd1d11a22f75a16dc4016b92a27231a26831a26666a66163746976650104a178",
+        "01dc0010020203a168cd1d10cd1d11a22f75a16dc4016b92a27231a26831a26666a66163746976650104a178c2",
     ),
     (DiskRecord(DiskId(4), NodeId(2), 1 << 30, "active", True, "f", "m", 2, True, "h"),
      "019b030402ce40000000a6616374697665c3a166a16d02c3a168"),
@@ -91,6 +91,11 @@ SNAPSHOT = SnapshotContent(3, (SnapshotItem("a", b"x", 2),), ((RequestId(Session
 def test_records_of_version_1(record: ControlRecord, golden: str) -> None:
     assert encode_record(record).hex() == golden
     assert decode_record(bytes.fromhex(golden), type(record), "key") == record
+
+
+def test_node_record_from_before_encryption_is_plain() -> None:
+    old = "019f020203a168cd1d10cd1d11a22f75a16dc4016b92a27231a26831a26666a66163746976650104a178"
+    assert decode_record(bytes.fromhex(old), NodeRecord, "key") == RECORDS[1][0]
 
 
 def test_a_cluster_record_from_before_grants_were_signed_is_read() -> None:

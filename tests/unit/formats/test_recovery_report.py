@@ -39,6 +39,11 @@ FOUND = NodeRecoveryReport(
     "/d/control-copy",
 )
 GOLDEN = (
+    "4253464f554e4400010000001614a7e7720000000000000097a26331dc0010020200a168cd1d10cd1d11a22f75a16dc4"
+    "016b91a27231a26666a66163746976650000a0c2919804a22f64ce400000009192050691959305060708c40176c40000"
+    "91a6736c6f742031a000c3c404636f7079cb3ff8000000000000af2f642f636f6e74726f6c2d636f7079"
+)
+WITHOUT_ENCRYPTION = (  # written before node records had `is_encrypted`
     "4253464f554e440001000000a9f2d9196f0000000000000097a263319f020200a168cd1d10cd1d11a22f75a16dc4016b"
     "91a27231a26666a66163746976650000a0919804a22f64ce400000009192050691959305060708c40176c4000091a673"
     "6c6f742031a000c3c404636f7079cb3ff8000000000000af2f642f636f6e74726f6c2d636f7079"
@@ -73,6 +78,7 @@ WITHOUT_LEVEL = (  # written before node records had a feature level
 def test_recovery_report_matches_golden_bytes() -> None:
     assert encode_recovery_report(FOUND).hex() == GOLDEN
     assert decode_recovery_report(bytes.fromhex(GOLDEN), "here") == FOUND
+    assert decode_recovery_report(bytes.fromhex(WITHOUT_ENCRYPTION), "here") == FOUND
     assert decode_recovery_report(bytes.fromhex(WITHOUT_GUARD), "here") == FOUND
     assert decode_recovery_report(bytes.fromhex(WITHOUT_CLASS), "here") == FOUND
     assert decode_recovery_report(bytes.fromhex(WITHOUT_MACHINE), "here") == FOUND

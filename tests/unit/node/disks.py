@@ -11,6 +11,7 @@ from blockstore.errors import BlockStoreError
 from blockstore.ids import ChunkId, DiskId, GiB, MiB, VolumeId
 from blockstore.node.disk.formatting import format_disk
 from blockstore.node.disk.fragment_store import FragmentStore
+from blockstore.runtime.data_key import DataKey
 from tests.support.simulator.disk import SimDisk
 
 DISK = DiskId(3)
@@ -30,8 +31,8 @@ def bytes_for(seed: int, length: int) -> bytes:
 class DiskHarness:
     """A simulated disk, its fragment store, and the outcomes of requests by tag."""
 
-    def __init__(self, seed: int = 0, capacity_bytes: int = GiB) -> None:
-        self.disk = SimDisk(Random(seed), capacity_bytes=capacity_bytes)
+    def __init__(self, seed: int = 0, capacity_bytes: int = GiB, key: DataKey | None = None) -> None:
+        self.disk = SimDisk(Random(seed), capacity_bytes=capacity_bytes, key=key)
         self.disk.queues_metadata_jobs = True
         format_disk(self.disk, DISK, CLUSTER)
         self.events = list[tuple[str, str]]()

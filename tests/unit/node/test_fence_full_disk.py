@@ -33,14 +33,14 @@ def note_down(driver: FenceStore, first: int, n_volumes: int) -> None:
 async def test_full_disk_still_records_fences(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, n_volumes: int
 ) -> None:
-    async with open_real_disk(tmp_path) as disk:
+    async with open_real_disk(tmp_path, key=None) as disk:
         format_fences(disk, DISK)
         driver = fences_of(disk)
         driver.rewrite()
         note_down(driver, 1, n_volumes)
         driver.close()
     monkeypatch.setattr(RealDisk, "free_bytes", lambda disk: 0)
-    async with open_real_disk(tmp_path) as disk:
+    async with open_real_disk(tmp_path, key=None) as disk:
         for more in range(3):
             driver = fences_of(disk)
             assert len(driver.fences.live_records()) == n_volumes + more
@@ -51,7 +51,7 @@ async def test_full_disk_still_records_fences(
 
 
 async def test_rewrite_without_space_raises_no_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with open_real_disk(tmp_path) as disk:
+    async with open_real_disk(tmp_path, key=None) as disk:
         format_fences(disk, DISK)
         driver = fences_of(disk)
         monkeypatch.setattr(RealDisk, "free_bytes", lambda disk: 0)

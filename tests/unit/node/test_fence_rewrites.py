@@ -258,7 +258,7 @@ async def test_close_waits_for_a_slow_rewrite(tmp_path: Path, monkeypatch: pytes
         may_sync.wait()
         sync_data(fd)
 
-    async with real_disk.open_real_disk(tmp_path) as disk:
+    async with real_disk.open_real_disk(tmp_path, key=None) as disk:
         format_fences(disk, DISK)
         store, outcomes = FenceStore(disk, DISK, lambda _: None), []
         store.recover()

@@ -21,7 +21,7 @@ CAPACITY = 1 * MiB + 100
 
 def new_fragment(tenancy: int) -> Fragment:
     free = FragmentHeader(SlotState.FREE, 1, DiskId(1), 5, tenancy, 2 * MiB)
-    return Fragment.create(CHUNK, FragmentSpec(0, 1, 2, CAPACITY), free)
+    return Fragment.create(CHUNK, FragmentSpec(0, 1, 2, CAPACITY), free, key=None)
 
 
 def append(fragment: Fragment, n_bytes: int) -> tuple[int, int, bytes]:

@@ -148,7 +148,7 @@ async def test_deleted_files_are_closed_only_if_repair_needs_the_space(
 
 
 async def test_real_lookup_finds_deleted_open_file_and_lets_the_node_idle(tmp_path: Path) -> None:
-    async with open_real_disk(tmp_path) as disk:
+    async with open_real_disk(tmp_path, key=None) as disk:
         disk.open("fragments/1", 4096).close()
         file = disk.open("fragments/2", 4096)
         (tmp_path / "fragments/2").unlink()

@@ -141,7 +141,7 @@ def test_slot_is_wiped_where_holes_cannot_be_punched(written, monkeypatch):
 
 def test_real_file_is_wiped_without_allocating_its_holes(tmp_path):
     async def wipe():
-        async with open_real_disk(tmp_path) as disk:
+        async with open_real_disk(tmp_path, key=None) as disk:
             file = disk.open("slot", 64 * MiB, [(0, 64 * KiB)])
             file.write([FileWrite(0, (SECRET,)), FileWrite(32 * MiB + 5, (SECRET,))])
             allocated_bytes = file.allocated_bytes()

@@ -25,7 +25,7 @@ EIO = OSError(errno.EIO, os.strerror(errno.EIO))
 @pytest.fixture
 async def file(tmp_path: Path) -> AsyncIterator[RealFile]:
     (tmp_path / "file").write_bytes(b"data" * 1024)
-    async with open_real_disk(tmp_path) as disk:
+    async with open_real_disk(tmp_path, key=None) as disk:
         with closing(disk.open("file")) as opened:
             yield opened
 

@@ -24,7 +24,7 @@ async def file(tmp_path, monkeypatch):
     monkeypatch.setattr(real_file, "SLOW_READ_SECONDS", -1)
     monkeypatch.setattr(cached_reads, "CONGESTED_SECONDS", 3600)
     (tmp_path / "file").write_bytes(b"warmcold")
-    async with open_real_disk(tmp_path) as disk:
+    async with open_real_disk(tmp_path, key=None) as disk:
         with closing(disk.open("file")) as opened:
             yield opened
 

@@ -117,7 +117,7 @@ async def _write(path: Path, offset: int, buffers: Sequence[Buffer]) -> list[Blo
         outcomes.append(error)
         done.set()
 
-    async with open_real_disk(path) as disk:
+    async with open_real_disk(path, key=None) as disk:
         file = disk.open("file", 4 * MiB)
         file.submit((FileWrite(offset, buffers),), on_done)
         with trio.fail_after(LIMIT_SECONDS):

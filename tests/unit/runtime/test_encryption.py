@@ -117,7 +117,10 @@ def test_doctor_reports_the_directory_and_the_disks(sysfs: FakeSysfs, tmp_path: 
         (sysfs.root / "dev/block" / number).symlink_to(luks)
     (sysfs.root / "mountinfo").write_text("".join(f"1 0 {n} / / rw - ext4 /dev/any rw\n" for n in numbers))
     (finding,) = [finding for finding in examine(str(path), None, {}) if finding.check == "encryption"]
-    assert (finding.verdict, finding.what) == ("ok", f"Encrypted with dm-crypt: {path}, {path / 'disk-1'}.")
+    assert (finding.verdict, finding.what) == (
+        "ok",
+        f"Encrypted with a disk key or dm-crypt: {path}, {path / 'disk-1'}.",
+    )
 
 
 def test_only_partial_encryption_changes_the_exit_code() -> None:

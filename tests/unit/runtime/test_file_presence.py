@@ -19,7 +19,7 @@ def path(tmp_path):
 
 @pytest.fixture
 async def file(path):
-    async with open_real_disk(path.parents[1]) as disk:
+    async with open_real_disk(path.parents[1], key=None) as disk:
         opened = disk.open("földer/file", 4096)
         assert not opened.is_deleted
         yield opened

@@ -79,7 +79,7 @@ class Kernel:
 
 @pytest.fixture
 async def disk(tmp_path: Path) -> AsyncIterator[RealDisk]:
-    async with open_real_disk(tmp_path) as disk:
+    async with open_real_disk(tmp_path, key=None) as disk:
         yield disk
 
 

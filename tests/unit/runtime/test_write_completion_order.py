@@ -48,7 +48,7 @@ async def test_delayed_completion_keeps_its_order(tmp_path: Path, monkeypatch: p
             both.set()
 
     monkeypatch.setattr(RealDisk, "queue_completions", add_late)
-    async with open_real_disk(tmp_path) as disk:
+    async with open_real_disk(tmp_path, key=None) as disk:
         file = disk.open("f", 4096)
         file.submit((FileWrite(0, (b"1",)),), partial(on_done, 1))
         await trio.to_thread.run_sync(is_slow.wait)
@@ -63,7 +63,7 @@ async def test_concurrent_writes_complete_in_submission_order(tmp_path: Path) ->
     completed: list[int] = []
     n = 0
     loop, all_completed = InlineLoop(), trio.Event()
-    async with open_real_disk(tmp_path) as disk:
+    async with open_real_disk(tmp_path, key=None) as disk:
         file = disk.open("f", 4096)
 
         def submit() -> None:

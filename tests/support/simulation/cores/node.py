@@ -24,6 +24,7 @@ from tests.support.simulation.cores.model_disk import ModelDisk
 from tests.support.simulation.cores.network import CoreEndpoint, CoreNetwork, SimCaller, SimIncomingCall
 from tests.support.simulation.cores.owner import OwnerRun
 from tests.support.simulation.cores.tasks import SimPromise, SimTask
+from tests.support.simulator.encryption import create_key
 
 if TYPE_CHECKING:
     from tests.support.simulation.cores.world import CoreWorld
@@ -45,9 +46,9 @@ class CoreNode(CoreEndpoint):
         self.peer = Peer("node", str(me), "node")
         self.disks: dict[DiskId, ModelDisk] = {}
         for disk_id in disk_ids:
-            disk = self.disks[disk_id] = ModelDisk(
-                random.Random(rng.getrandbits(64)), world.settings.sync_seconds
-            )
+            seed = rng.getrandbits(64)
+            key = create_key(seed) if seed % 2 else None
+            disk = self.disks[disk_id] = ModelDisk(random.Random(seed), world.settings.sync_seconds, key)
             format_disk(disk, disk_id, CLUSTER)
         self.fragment_stores: dict[DiskId, FragmentStore] = {}
         self.server: FragmentServer | None = None

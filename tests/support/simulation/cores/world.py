@@ -249,6 +249,8 @@ class CoreWorld:
                     if fragment.sealed:
                         content = bytearray(fragment.length)
                         disk.contents[file_name(fragment.slot)].get(DATA_START, memoryview(content))
+                        if fragment.cipher is not None:
+                            fragment.cipher.apply_in_place(0, memoryview(content))
                         sealed.append((chunk, fragment.length, bytes(content)))
                 self.witness.see_sealed(disk_id, sealed)
 

@@ -1,0 +1,75 @@
+"""Changing the master key or the recovery key of a stopped node or a closed embedded store.
+
+The data key stays the same. Its wrappings are replaced on each disk and then in `node.json`, so after an
+interruption both the old and the new key open the node, and either can repeat the change.
+"""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack
+from dataclasses import replace
+
+from blockstore.daemon.setup.embedded_directories import find_disks
+from blockstore.daemon.setup.embedded_home import claim_disks
+from blockstore.daemon.setup.metadata_copies import NAME as CONTROL_COPY
+from blockstore.daemon.setup.node_directory import NodeDirectory
+from blockstore.errors import InvalidRequest, NotAStore, NotFound
+from blockstore.node.disk.formatting import check_disk, read_superblock, write_superblock
+from blockstore.runtime.data_key import DataKey
+from blockstore.runtime.disk.directory_lock import DirectoryLock
+from blockstore.runtime.disk.real_disk import RealDisk, inspect_real_disk, open_real_disk
+
+
+async def change_master_key(directory: NodeDirectory, master: bytes, *, is_recovery: bool = False) -> None:
+    """Let `master` open the node in place of its current master key, or of its recovery key.
+
+    Raises:
+        KeyRefused: The directory's key source does not open the node.
+        StoreLocked: The node is running or the store is open.
+        NotAStore: A disk is missing. It would still open with the old key.
+    """
+    if directory.unlock(directory.read()) is None:
+        raise InvalidRequest(f"{directory.path} is not encrypted, so it has no key to change.")
+    async with AsyncExitStack() as stack:
+        stack.enter_context(DirectoryLock.take(directory.control))
+        node_file = directory.read()
+        key = directory.unlock(node_file)
+        assert key is not None
+        if node_file.security == "embedded":  # A copy must not change the disks of its original.
+            node_file = find_disks(directory, node_file, [directory.path], accept_empty_disks=False)
+            claim_disks(directory, node_file, [directory.path])
+        disks: list[RealDisk] = []
+        for location in node_file.disks:
+            path = directory.path / location.directory
+            async with inspect_real_disk(path, key=key) as disk:  # A bare mount point gets no lock file.
+                try:
+                    check_disk(disk, location.disk, node_file.cluster)
+                except (NotAStore, NotFound) as error:
+                    error.next_step = "Mount or remove that disk, because it would keep the old key."
+                    raise
+            disks.append(await stack.enter_async_context(open_real_disk(path, key=key)))
+        key = _rewrap(key, disks[0], master, is_recovery=is_recovery)
+        for disk in disks:
+            _rewrite_wraps(disk, key)
+        directory.write(replace(node_file, key_slots=key.slots.hex()))
+
+
+def _rewrap(key: DataKey, disk: RealDisk, master: bytes, *, is_recovery: bool) -> DataKey:
+    """Return the rewrapped key. The unchanged wrapping comes from a superblock, which has a checksum."""
+    block = read_superblock(disk)
+    assert block is not None
+    changed = key.with_slots(block.key_slots).rewrap(master, is_recovery=is_recovery)
+    if len(set(changed.wraps)) < len(changed.wraps):
+        raise InvalidRequest("The master key and the recovery key must differ.")
+    return changed
+
+
+def _rewrite_wraps(disk: RealDisk, key: DataKey) -> None:
+    """Rewrite the two files of a disk that hold the wrapped key."""
+    block, copy = read_superblock(disk), disk.read_file(CONTROL_COPY)
+    assert block is not None
+    disk.key = key
+    write_superblock(disk, block)
+    if copy is not None:  # A damaged copy is replaced by an empty one, which is damaged too.
+        disk.replace_file(CONTROL_COPY, copy)
+    disk.remove(f"{CONTROL_COPY}.new")
