@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import hashlib
-import subprocess
+import os
+from collections.abc import Iterator
 from pathlib import Path
 from random import Random
 
@@ -21,13 +23,24 @@ def marked_value(seed: int, size: int) -> bytes:
     return ((MARKER.encode() + Random(seed).randbytes(53)) * (size // 64 + 1))[:size]
 
 
-def find_marker(*directories: Path, marker: str = MARKER) -> list[str]:
+def find_marker(*directories: Path, marker: str = MARKER) -> list[Path]:
     """Return the files that contain the marker."""
-    result = subprocess.run(
-        ["grep", "-rlaF", "-D", "skip", marker, *directories], capture_output=True, text=True
-    )
-    assert result.returncode in (0, 1), result.stderr
-    return result.stdout.splitlines()
+    paths = (path for directory in directories for path in directory.rglob("*") if path.is_file())
+    return [path for path in paths if any(marker.encode() in extent for extent in _read_extents(path))]
+
+
+def _read_extents(path: Path) -> Iterator[bytes]:
+    """Yield the parts of a file between its holes, which make up most of a slot."""
+    with path.open("rb") as file:
+        fd, end = file.fileno(), 0
+        try:
+            while True:
+                start = os.lseek(fd, end, os.SEEK_DATA)
+                end = os.lseek(fd, start, os.SEEK_HOLE)
+                yield os.pread(fd, end - start, start)
+        except OSError as error:
+            if error.errno != errno.ENXIO:
+                raise
 
 
 def read_stamps(directory: Path) -> dict[Path, object]:

@@ -6,7 +6,7 @@ interruption both the old and the new key open the node, and either can repeat t
 
 from __future__ import annotations
 
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 
 from blockstore.daemon.setup.embedded_directories import find_disks
@@ -31,7 +31,8 @@ async def change_master_key(directory: NodeDirectory, master: bytes, *, is_recov
     if directory.unlock(directory.read()) is None:
         raise InvalidRequest(f"{directory.path} is not encrypted, so it has no key to change.")
     async with AsyncExitStack() as stack:
-        stack.enter_context(DirectoryLock.take(directory.control))
+        with suppress(NotFound):  # If `control/` is lost, the disks' locks still exclude the node.
+            stack.enter_context(DirectoryLock.take(directory.control))
         node_file = directory.read()
         key = directory.unlock(node_file)
         assert key is not None

@@ -6,7 +6,6 @@ import subprocess
 import sys
 import threading
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 from botocore.exceptions import ClientError
@@ -256,6 +255,7 @@ def test_guide_converts_a_running_cluster(keys, command, tmp_path, monkeypatch):
                     command(*line.split(), "--machine", f"machine-{node.node}", "--zone", f"zone-{node.node}")
                     lab.nodes.append(LocalNode(NodeDirectory(directory).read().node, directory, address))
                     lab.nodes[-1].start()
+                    wait_until(lambda: all(member.live for member in store.status().nodes))
                     command(*remove.replace(" 1 ", f" {node.node} ").split())
                     node.stop()
                     lab.nodes.remove(node)
@@ -266,5 +266,5 @@ def test_guide_converts_a_running_cluster(keys, command, tmp_path, monkeypatch):
             assert [bucket.get(str(n)) for n in range(len(written))] == [MARKER.encode()] * len(written)
             assert all(node.is_encrypted for node in store.status().nodes)
         verify(lab)
-    assert {Path(path).parent.name for path in find_marker(old[0].directory)} >= {"raft"}
+    assert {path.parent.name for path in find_marker(old[0].directory)} >= {"raft"}
     assert not find_marker(*(node.directory for node in lab.nodes))

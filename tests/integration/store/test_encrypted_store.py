@@ -89,7 +89,7 @@ def test_files_reveal_the_marker_only_without_a_key(key):
     for read_only in (False, True):
         with blockstore.open("data", key=key, read_only=read_only) as store:
             verify(store)
-    names = {Path(path).parent.name for path in find_marker(Path("data"))}
+    names = {path.parent.name for path in find_marker(Path("data"))}
     assert names >= {"fragments", "raft"} if key is None else not names
 
 
