@@ -85,6 +85,7 @@ nav:
       - operating/security.md
       - operating/access-logs.md
       - operating/encryption.md
+      - operating/erasing.md
       - operating/cluster.md
       - operating/disks.md
       - operating/disk-classes.md

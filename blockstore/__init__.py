@@ -25,6 +25,7 @@ from blockstore.version import RELEASE as _RELEASE
 if TYPE_CHECKING:
     from blockstore import aio, errors
     from blockstore import asyncio as asyncio
+    from blockstore.admin.erasure import Erasure
     from blockstore.admin.node_info import NodeVitals
     from blockstore.api.blocking import Store, connect, open, temporary
     from blockstore.api.blocking_bucket import Batch, Bucket, CachedSnapshot, Snapshot
@@ -57,6 +58,7 @@ if TYPE_CHECKING:
         NodeView,
         Protection,
         Rebalancing,
+        Remainder,
         RetainedSpace,
         RetentionReport,
         ScheduleView,
@@ -73,6 +75,7 @@ if TYPE_CHECKING:
         Busy,
         Corrupt,
         DiskFailed,
+        ErasureIncomplete,
         FirstCopyIncomplete,
         InvalidRequest,
         KeyRefused,
@@ -161,6 +164,8 @@ _EXPORT_MODULES = {
     "VersionInfo": "blockstore.models.object_history",
     "UndeleteResult": "blockstore.models.object_history",
     "Sharing": "blockstore.client.cloning",
+    "Erasure": "blockstore.admin.erasure",
+    "Remainder": "blockstore.codec.messages",
     "MigratedVolume": "blockstore.migration.results",
     "Migration": "blockstore.migration.results",
     "MirrorCheck": "blockstore.mirroring.sites.results",
@@ -191,6 +196,7 @@ _EXPORT_MODULES = {
     "PermissionDenied": "blockstore.errors",
     "PreconditionFailed": "blockstore.errors",
     "QuorumLost": "blockstore.errors",
+    "ErasureIncomplete": "blockstore.errors",
     "SnapshotHeld": "blockstore.errors",
     "StoreLocked": "blockstore.errors",
     "TakenOver": "blockstore.errors",
@@ -270,6 +276,8 @@ __all__ = [
     "MirrorSync",
     "MirroredSite",
     "MissingRestoreResult",
+    "Erasure",
+    "Remainder",
     "MigratedVolume",
     "Migration",
     "NoSpace",
@@ -300,6 +308,7 @@ __all__ = [
     "Sharing",
     "SiteResult",
     "Snapshot",
+    "ErasureIncomplete",
     "SnapshotHeld",
     "Status",
     "Store",

@@ -11,6 +11,7 @@ async with aio.connect("tcp://10.0.0.1:7440") as store:
 
 from __future__ import annotations
 
+from blockstore.admin.erasure import Erasure
 from blockstore.api.aio_opening import connect, open, temporary
 from blockstore.api.block_device import BlockDevice, DeviceSnapshot, RangeChanges
 from blockstore.api.bucket import Batch, Bucket
@@ -21,6 +22,7 @@ from blockstore.api.volumes.quotas import VolumeUsage
 from blockstore.client.access_keys import AccessKey
 from blockstore.client.cloning import Sharing
 from blockstore.client.history import Changes
+from blockstore.codec.messages import Remainder
 from blockstore.devices.guards import ClaimStatus
 from blockstore.errors import (
     AlreadyExists,
@@ -29,6 +31,7 @@ from blockstore.errors import (
     Busy,
     Corrupt,
     DiskFailed,
+    ErasureIncomplete,
     InvalidRequest,
     LimitExceeded,
     NoSpace,
@@ -116,10 +119,13 @@ __all__ = [
     "ReadOnlyVolume",
     "Restored",
     "Sharing",
+    "Erasure",
+    "Remainder",
     "MigratedVolume",
     "Migration",
     "SiteResult",
     "Snapshot",
+    "ErasureIncomplete",
     "SnapshotHeld",
     "Store",
     "StoreLocked",

@@ -6,6 +6,7 @@ from blockstore.client.cluster import ClusterSession
 from blockstore.codec.wire.general_messages import Request, check_response
 from blockstore.errors import NotFound
 from blockstore.ids import NodeId
+from blockstore.runtime.deadlines import Attempt
 from blockstore.runtime.interfaces import Address
 
 
@@ -18,7 +19,9 @@ async def fetch_node_address(cluster: ClusterSession, node: int, deadline: float
     return address
 
 
-async def call_node[T](cluster: ClusterSession, address: Address, message: Request[T], deadline: float) -> T:
+async def call_node[T](
+    cluster: ClusterSession, address: Address, message: Request[T], deadline: float | Attempt
+) -> T:
     """Send a request once and return the response without its payload."""
     response = await cluster.caller.call(address, message, (), deadline)
     response.payload.release()

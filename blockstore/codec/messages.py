@@ -239,6 +239,7 @@ WireMessage = (
     | SetSchedule | ListSchedules | Schedules | SetBackupSchedule
     | NoteBackup | NoteBackupLocks | NoteBackupRun
     | FetchBucketSettings | BucketSettings | SetBucketSetting
+    | EraseVolume | ErasureProgress | PlanErasure | ErasurePlan | RecordErasure | InspectDisk | DiskContents
 )  # fmt: skip
 """The messages sent over RPC connections."""
 

@@ -467,6 +467,8 @@ _TABLE = (
     _in_task(messages.FetchAuditTrail, CLIENTS, audit.fetch_trail),
     _in_task(messages.FetchDeleteLogging, CLIENTS, audit.fetch_delete_logging),
     _in_task(messages.SetDeleteLogging, ADMINS, audit.set_delete_logging),
+    _in_task(messages.PlanErasure, ADMINS, volumes.fetch_erasure_plan),
+    _in_task(messages.RecordErasure, ADMINS, volumes.record_erasure),
     _in_task(messages.FetchBucketSettings, CLIENTS_AND_NODES, settings.fetch_settings),
     # `bucket_settings.check_may_change` requires more for some settings.
     _in_task(messages.SetBucketSetting, EDITORS, settings.set_setting),

@@ -35,6 +35,7 @@ from blockstore.codec.messages import (
     FetchView,
     FetchVitals,
     FindFragments,
+    InspectDisk,
     JoinNode,
     Ok,
     Ping,
@@ -93,6 +94,7 @@ from blockstore.volume.serving import shutdown
 from blockstore.volume.serving.balancing import balance_owners
 from blockstore.volume.serving.hosting_driver import VolumeHost
 lazy from blockstore.daemon.credential_use_driver import UseRecorder
+lazy from blockstore.daemon.disk_inspection import inspect_disk
 
 log = logging.getLogger("blockstore.daemon")
 
@@ -542,6 +544,8 @@ class StorageNode:
             self._change_disks(call, self.on_remove_disk, _CANNOT_REMOVE_FROM_EMBEDDED)
         elif isinstance(call.message, FetchDiskDependents | FetchNodeDependents):
             self._report_dependents(call, call.message)
+        elif isinstance(call.message, InspectDisk):
+            self._inspect_disk(call, call.message)
         else:
             call.fail(unsupported_request(type(call.message).__name__))
 
@@ -594,6 +598,11 @@ class StorageNode:
             return
         call.payload.release()
         call.respond(find_dependents(self.control, self.host, query))
+
+    def _inspect_disk(self, call: IncomingCall, query: InspectDisk) -> None:
+        if authorize_call(call, ("admin", "node")):
+            call.payload.release()
+            self._nursery.start_soon(inspect_disk, self.disks, call, query)
 
     # --- Exchanging state with the control plane
 

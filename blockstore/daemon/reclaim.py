@@ -108,7 +108,7 @@ def _fence(fragment_store: FragmentStore, backlog: _Backlog, volume: VolumeId, d
 
 async def _delete_fragments(fragment_store: FragmentStore, volume: VolumeId) -> bool:
     """Delete the volume's fragments from this disk. Return True if none remain."""
-    chunks = fragment_store.inventory.chunks_of(volume)
+    chunks = fragment_store.inventory.chunks_of(volume) + fragment_store.rebuilds.chunks_of(volume)
     errors: list[BlockStoreError] = []
     for first in range(0, len(chunks), CONCURRENT_DELETES):
         batch = chunks[first : first + CONCURRENT_DELETES]

@@ -85,6 +85,7 @@ COMMANDS = {
         "volumes.mirror:mirror", "Mirror volumes to a second cluster, and switch between the sites."
     ),
     "migrate": CommandEntry("volumes.migrate:migrate", "Move volumes to another store."),
+    "erase": CommandEntry("volumes.erase:erase", "Remove a volume's deleted data from the store's files."),
     "credential": CommandEntry("cluster.credential:credential", "Manage credentials and S3 access keys."),
     "disk-key": CommandEntry("cluster.disk_key:disk_key", "Manage the keys for encryption at rest."),
     "limit": CommandEntry("cluster.limit:limit", "Limit the bytes and the number of a team's volumes."),
@@ -123,6 +124,7 @@ TOPICS = {
         "disk-key",
         "limit",
         "durability",
+        "erase",
     ),
     "Mirroring and migration": ("peer", "mirror", "migrate"),
     "Tools": ("doctor", "bench", "completion"),

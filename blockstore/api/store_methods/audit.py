@@ -1,6 +1,9 @@
-"""The `Store` methods that read the audit trail and configure the logging of deletions."""
+"""The `Store` methods that account for deletions: the audit trail, its logging of objects, and erasure."""
 
 from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from blockstore.api.store_methods.base import StoreBase
 from blockstore.arguments.boundary import check_methods
@@ -18,6 +21,12 @@ from blockstore.codec.wire.general_messages import check_response
 from blockstore.config import ATTEMPT_SECONDS, OPERATION_SECONDS
 from blockstore.control.state.audit_kinds import KINDS
 from blockstore.errors import Unavailable
+from blockstore.runtime.machine.lazy_module import lazy_module
+
+if TYPE_CHECKING:
+    from blockstore.admin import erasure
+else:
+    erasure = lazy_module("blockstore.admin.erasure")
 
 AUDIT_CODES = tuple(KINDS)
 """The codes of the events in the audit trail."""
@@ -25,7 +34,7 @@ AUDIT_CODES = tuple(KINDS)
 
 @check_methods
 class AuditMethods(StoreBase):
-    """Shows who deleted, restored or reconfigured something."""
+    """Shows who deleted, restored or reconfigured something, and erases deleted data."""
 
     async def audit_trail(
         self,
@@ -95,3 +104,33 @@ class AuditMethods(StoreBase):
         deadline = cluster.caller.now() + seconds(timeout)
         view = await cluster.retry(lambda: cluster.fetch_volume(name, "volume", deadline), deadline)
         return view.volume in (await self._control(FetchDeleteLogging(), timeout)).volumes
+
+    async def erase(
+        self,
+        name: str,
+        *,
+        progress: Callable[[str, int, int], None] | None = None,
+        timeout: TimeLimit = OPERATION_SECONDS,
+    ) -> erasure.Erasure:
+        """Return once no file of the store holds anything that was deleted or overwritten in a volume.
+
+        This covers the data, names and metadata from before the call, and all deleted volumes that had the
+        name. Nothing readable is changed, and clients can keep writing. It needs the role `admin`. After an
+        interruption or an error, repeat the call.
+
+        Args:
+            name: The name of a bucket, file tree or block device, which may have been deleted.
+            progress: Called with the stage, the bytes rewritten so far and their expected total. The stages
+                are `"surveying"`, `"merging"`, `"rewriting"`, `"verifying"` and `"waiting"`. It may run in
+                another thread.
+            timeout: The time limit in seconds for each request, and for a pause in the progress.
+
+        Raises:
+            ErasureIncomplete: A snapshot, a version, a clone, an offline disk or something else still holds
+                deleted data. The error's `result` names the obstacles.
+            NotFound: No volume has ever had the name.
+            InvalidRequest: Some node runs a release before 0.7.0.
+        """
+        run = erasure.ErasureRun(self._cluster, name, progress or (lambda *_: None), timeout)
+        await run.erase()
+        return run.conclude(await self.audit_trail(volume=name, timeout=timeout))

@@ -1,4 +1,4 @@
-"""Messages for the audit trail and for key rotation.
+"""Messages for the audit trail, erasure and key rotation.
 
 `messages.py` states the rules for all messages and re-exports these.
 """
@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from blockstore.codec.wire.control_messages import AccessKeyView, CredentialView, View
 from blockstore.codec.wire.general_messages import Ok, Request, WireStruct
-from blockstore.ids import NodeId, RequestId, VolumeId
+from blockstore.codec.wire.volume_messages import Remainder
+from blockstore.ids import ChunkId, DiskId, NodeId, RequestId, VolumeId
 from blockstore.public import public
 
 
@@ -116,3 +117,45 @@ class ConfirmNodeKey(Request[Ok], frozen=True, tag=188):
 
     node: NodeId
     fingerprint: str
+
+
+class ErasurePlan(WireStruct, frozen=True, tag=333):
+    """What the control plane knows about all volumes that have had one name. Level 9."""
+
+    volume: VolumeId  # The volume that has the name now, or 0.
+    kind: str
+    deleted: tuple[VolumeId, ...]  # Those that no clone needs.
+    disks: tuple[tuple[DiskId, NodeId, bool], ...]  # Every disk, its node, and whether it is online.
+    obstacles: tuple[Remainder, ...]  # What keeps the other deleted volumes.
+    external: tuple[Remainder, ...]  # The copies outside the store.
+
+
+class PlanErasure(Request[ErasurePlan], frozen=True, tag=332):
+    """A request for the plan. Fails with NotFound if no volume has ever had the name."""
+
+    name: str
+
+
+class RecordErasure(Request[Ok], frozen=True, tag=334):
+    """A request to add the outcome of an erasure to the audit trail."""
+
+    name: str
+    is_complete: bool
+    request: RequestId
+
+
+class DiskContents(WireStruct, frozen=True, tag=336):
+    """What a disk's files may hold of some volumes."""
+
+    chunks: tuple[ChunkId, ...]  # A page in ascending order, including unfinished rebuilds.
+    lengths: tuple[int, ...]  # For each, the length after which its file is wiped, or -1 if there is none.
+    more: bool
+    unreadable: tuple[str, ...]  # The files whose content is unknown, relative to the disk's directory.
+
+
+class InspectDisk(Request[DiskContents], frozen=True, tag=335):
+    """A request to finish wiping a disk's freed space, and to list what remains of the volumes."""
+
+    disk: DiskId
+    volumes: tuple[VolumeId, ...]
+    after: ChunkId | None = None

@@ -844,6 +844,43 @@ class ReviewAnchors(VolumeRequest[Ok], frozen=True, tag=313):
     """A notice from a clone's owner to a base that the clone has deleted shared data. Level 9."""
 
 
+@public("blockstore")
+class Remainder(WireStruct, frozen=True):
+    """Something that may still hold deleted data or names.
+
+    Attributes:
+        kind: A stable code, such as `"snapshot"`, `"version"`, `"clone"`, `"disk"` or `"backup"`. Later
+            releases may add kinds.
+        name: The name or ID of the item, or `""`.
+        text: A human-readable description, with the next step.
+    """
+
+    kind: str
+    name: str
+    text: str
+
+
+class ErasureProgress(WireStruct, frozen=True, tag=331):
+    """The state of an owner's erasure."""
+
+    stage: str
+    done_bytes: int = 0
+    total_bytes: int = 0
+    idle_seconds: float = 0.0  # The time since the work last advanced.
+    boundary: ChunkId | None = None  # Once it is known: no later chunk holds anything to erase.
+    obstacles: tuple[Remainder, ...] | None = None  # None until the work has ended. Empty after a success.
+
+
+class EraseVolume(VolumeRequest[ErasureProgress], frozen=True, tag=330):
+    """A request to erase what was deleted before the first request with this `call`. Level 9.
+
+    The client repeats it until the work has ended, with the `boundary` of an earlier response.
+    """
+
+    call: int
+    boundary: ChunkId | None = None
+
+
 VolumeOp = (
     Put
     | AcceptLoss
@@ -887,5 +924,6 @@ VolumeOp = (
     | WriteMirroredVersions
     | ReleaseChunks
     | ReviewAnchors
+    | EraseVolume
 )
 """The requests that an owner handles."""

@@ -1,4 +1,4 @@
-"""Handlers for requests that create, delete, reconfigure or limit volumes."""
+"""Handlers for requests that create, delete, erase, reconfigure or limit volumes."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ from blockstore.codec.messages import (
     DeleteVolume,
     FlattenVolume,
     Ok,
+    PlanErasure,
     PolicyPreview,
     PreviewPolicy,
+    RecordErasure,
     SetLimit,
 )
 from blockstore.control.handlers.context import CallContext, Response
@@ -27,6 +29,7 @@ from blockstore.errors import (
 )
 from blockstore.runtime.interfaces import IncomingCall
 from blockstore.runtime.roles import check_role
+lazy from blockstore.control.state.erasure_plan import plan_erasure
 
 _OPERATORS = ("admin", "node")
 
@@ -146,4 +149,23 @@ async def set_limit(context: CallContext, call: IncomingCall, message: SetLimit)
     detail = f"set to {text}" if text else "removed"
     event = audit_event(context, call, "limit-changed", subject=message.pattern, detail=detail)
     await submit_change(context, call, message.request, lambda: limits.set_limit(views, message), event)
+    return Ok(), ()
+
+
+async def fetch_erasure_plan(context: CallContext, call: IncomingCall, message: PlanErasure) -> Response:
+    """Respond with a plan that includes every deletion of a volume before the request."""
+    await context.replica.catch_up(call.deadline)
+    return plan_erasure(context.replica.views, message.name, context.observer.may_live), ()
+
+
+async def record_erasure(context: CallContext, call: IncomingCall, message: RecordErasure) -> Response:
+    """Add the outcome of an erasure to the audit trail."""
+
+    def build() -> Transaction:
+        plan_erasure(context.replica.views, message.name, context.observer.may_live)  # It checks the name.
+        return Transaction(message.request, (), ())
+
+    detail = "completed" if message.is_complete else "left incomplete"
+    event = audit_event(context, call, "erasure", volume=message.name, detail=detail)
+    await submit_change(context, call, message.request, build, event)
     return Ok(), ()

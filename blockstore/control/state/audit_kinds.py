@@ -16,6 +16,7 @@ KINDS: Final = {
     "snapshot-deleted": (SNAPSHOTS, "Snapshot {subject!r} of {volume!r} was deleted"),
     "hold-released": (SNAPSHOTS, "The hold on snapshot {subject!r} of {volume!r} was released"),
     "volume-deleted": (VOLUMES, "Volume {volume!r} was deleted"),
+    "erasure": (ADMIN, "The erasure of deleted data in {volume!r} was {detail}"),
     "loss-accepted": (ADMIN, "The loss of {detail} of {volume!r} was accepted"),
     "policy-changed": (VOLUMES, "The storage policy of {volume!r} was changed to {detail}"),
     "archive": (VOLUMES, "The archive of {volume!r} in {subject!r} was {detail}"),

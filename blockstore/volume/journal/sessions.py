@@ -55,6 +55,13 @@ class SessionTable:
                 del session.results[number]
             session.settled = settled
 
+    def redact_failures(self) -> None:
+        """Remove the names from the stored errors. A retry still gets an error of the same type and kind."""
+        for session in self._sessions.values():
+            for number, result in session.results.items():
+                if isinstance(result, Failed):
+                    session.results[number] = _redact(result)
+
     def last_result(self, session: SessionId) -> Result | None:
         """Return the result of the session's most recently applied request, or None."""
         entry = self._sessions.get(session)
@@ -81,6 +88,16 @@ class SessionTable:
             self._sessions[item.session] = _Session(
                 item.settled, item.last_sequence, _from_stored(item.results)
             )
+
+
+def _redact(failure: Failed) -> Failed:
+    """Replace the description, which is the first field, and the name of a missing or existing item."""
+    fields = failure.fields
+    if failure.name in ("NotFound", "AlreadyExists") and len(fields) > 1:
+        return Failed(failure.name, (f"{fields[1]} of that name", fields[1], ""))
+    if fields and isinstance(fields[0], str):
+        return Failed(failure.name, ("The request was refused, and the reason has been erased.", *fields[1:]))
+    return failure
 
 
 def _to_stored(results: dict[int, Result]) -> dict[int, StoredResult]:

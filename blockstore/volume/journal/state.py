@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager
-from typing import assert_never, cast
+from typing import NamedTuple, assert_never, cast
 
 import msgspec
 
@@ -144,6 +144,7 @@ _CLOCK = (
     "clock"  # The name under which a checkpoint stores the time of the last `ClockRecord` with the settings.
 )
 _OBJECT_CLOCK = "object-clock"  # The same for the last `ObjectClockRecord`.
+_ERASURE = "erasure"  # The same for the boundary of an erasure, while no key has changed since its survey.
 _AUDITED = frozenset(AUDITED_TYPES.values())
 
 
@@ -152,6 +153,13 @@ CHANGES = (PutRecord, DeleteRecord, BatchRecord, ChangeRecord, JoinRecord, Resto
 
 OnCopied = Callable[[bytes, Sequence[Extent]], None]
 """Gets a key and the existing extents to which its new version refers."""
+
+
+class ErasureMark(NamedTuple):
+    """The boundary of the last erasure, and the last change that it covers."""
+
+    boundary: ChunkId
+    changed: int
 
 
 class VolumeState:
@@ -183,6 +191,7 @@ class VolumeState:
         self.object_clock = 0.0  # 0 while the rule for objects' times is off (`object_times.py`).
         self.role = RoleState()
         self.marks: StoredMarks | None = None
+        self.erasure_mark: ErasureMark | None = None
         self.overridden_bytes = 0
         """An estimate of the live bytes that merging a device's spans would free. It is not stored."""
         self.hidden_bytes = 0
@@ -218,6 +227,11 @@ class VolumeState:
     def retains(self, at: int) -> bool:
         """Return True if sequence `at` is readable: the current state (0), a snapshot, view or transfer."""
         return at == 0 or at in self._retained or at in self.views.by_sequence or at == self.role.until
+
+    def find_erasure_boundary(self) -> ChunkId | None:
+        """Return the boundary of the last erasure, unless something may have been deleted since."""
+        mark = self.erasure_mark
+        return mark.boundary if mark is not None and mark.changed == self.changed else None
 
     def open_view(self, until: float, reader: int = ANONYMOUS) -> int:
         """Keep the current state readable for the reader until the deadline, and return its sequence."""
@@ -919,6 +933,8 @@ class VolumeState:
         """Return a checkpoint head with all current state except the index and the chunk table."""
         times = {_CLOCK: self.clock, _OBJECT_CLOCK: self.object_clock}
         clock = {name: time.hex().encode() for name, time in times.items() if time}
+        if (boundary := self.find_erasure_boundary()) is not None:
+            clock[_ERASURE] = b"%d %d %d" % (self.sequence, boundary.epoch, boundary.number)
         return CheckpointManifest(
             self.sequence,
             journal_chunk,
@@ -948,6 +964,9 @@ class VolumeState:
         settings = dict(head.settings)
         self.object_clock = float.fromhex(settings.pop(_OBJECT_CLOCK, b"0").decode())
         self.clock = float.fromhex(settings.pop(_CLOCK, b"0").decode())
+        sequence, epoch, number = map(int, settings.pop(_ERASURE, b"-1 0 0").split())
+        if sequence == head.sequence:  # An older release copies the entry into later checkpoints.
+            self.erasure_mark = ErasureMark(ChunkId(self.volume, epoch, number), self.changed)
         self.settings, self.marks = settings, head.marks
         self._note_settings()
         self.sessions.load(head.sessions)

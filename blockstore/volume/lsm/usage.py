@@ -20,9 +20,9 @@ from blockstore.codec.segments import SEGMENTS
 SizeChange = tuple[bytes, int | None, int | None]
 """A key with the size of its old and its new value. None means that the key is absent."""
 
-_UPLOADS_BY_PARTS: Final = {HIDDEN + b"p": HIDDEN + b"u", HIDDEN + b"g": HIDDEN + b"f"}
+UPLOADS_BY_PARTS: Final = {HIDDEN + b"p": HIDDEN + b"u", HIDDEN + b"g": HIDDEN + b"f"}
 """The key prefixes of parts and of their uploads (docs/formats/bucket.md)."""
-_UPLOADS: Final = tuple(_UPLOADS_BY_PARTS.values())
+_UPLOADS: Final = tuple(UPLOADS_BY_PARTS.values())
 
 
 class UsageCounter:
@@ -81,7 +81,7 @@ class UsageCounter:
                 self._part_bytes[upload] = total
             if upload in self._uploads:
                 self.n_bytes += growth
-        elif not key.startswith((SEGMENTS, *_UPLOADS_BY_PARTS)):
+        elif not key.startswith((SEGMENTS, *UPLOADS_BY_PARTS)):
             self.n_bytes += growth
 
     def find_growth(self, changes: Sequence[SizeChange]) -> int:
@@ -119,6 +119,6 @@ class UsageCounter:
 
 def _upload_of(key: bytes) -> bytes | None:
     """Return the key of the upload if `key` is one of its numbered parts."""
-    prefix = _UPLOADS_BY_PARTS.get(key[:2])
+    prefix = UPLOADS_BY_PARTS.get(key[:2])
     token, _, name = key[2:].partition(b"/")
     return prefix + token if prefix is not None and name.startswith(b"n") else None

@@ -408,6 +408,10 @@ class DiskExaminer:
             if chunks:
                 yield from for_each_slice(chunks.copy(), partial(self._drop_strays, disk, chunks))
 
+    def queue_if_stray(self, disk: DiskId, chunks: list[ChunkId]) -> None:
+        """Queue those of the disk's fragments for deletion that nothing refers to."""
+        self._drop_strays(disk, ChunkMap(), chunks)
+
     def _drop_strays(self, disk: DiskId, retained: ChunkMap[None], chunks: list[ChunkId]) -> None:
         """Queue the deletable strays among `chunks`, and forget those that belong on the disk again."""
         is_deletable = self._deletable_predicate(disk)

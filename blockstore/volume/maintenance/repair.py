@@ -146,6 +146,10 @@ class RepairDriver:
         """Queue the deletion of the listed strays that nothing refers to. Other passes may be running."""
         await run_sliced(self._examiner.drop_retained_strays())
 
+    def queue_if_stray(self, disk: DiskId, chunks: list[ChunkId]) -> None:
+        """Do the same for fragments that another listing has found."""
+        self._examiner.queue_if_stray(disk, chunks)
+
     async def seal_chunks(self, chunks: list[ChunkId]) -> None:
         """Seal clients' open chunks without cutting off the values that they have yet to commit."""
         await self._examiner.seal_chunks(chunks, self._disk_states())

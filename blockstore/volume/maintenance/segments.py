@@ -71,6 +71,12 @@ class SegmentCollector:
             except BlockStoreError as error:
                 log.warning("segment_collection_failed volume=%d why=%s", self._state.volume, error)
 
+    async def collect_all(self) -> None:
+        """Run a complete round now, and raise its error."""
+        async with self._lock:
+            await self._drop_abandoned()
+            await self._drop_unreachable()
+
     async def _drop_abandoned(self) -> None:
         """Drop the staged keys of expired sessions. A writer that returns finds them missing and restarts."""
         tracker = self._tracker

@@ -136,6 +136,14 @@ def assemble_span(
     states: Iterable[tuple[bytes, KeyState]], keepers: BaseKeepers, *, is_short: bool
 ) -> OverriddenSpan | None:
     """Return the span with these sorted keys, or None if a merge gains nothing or a key is not understood."""
+    span = collect_span(states, keepers, is_short=is_short)
+    return span if span is not None and span.gain_bytes else None
+
+
+def collect_span(
+    states: Iterable[tuple[bytes, KeyState]], keepers: BaseKeepers, *, is_short: bool
+) -> OverriddenSpan | None:
+    """Return the span with these sorted keys, or None if it has no base or a key is not understood."""
     span = None
     for key, (newest, older) in states:
         if newest is None or (version := decode_version(newest)).meta is None:
@@ -159,7 +167,7 @@ def assemble_span(
             span.n_hidden += shown is not None and shown.meta is not None
         else:
             return None
-    return span if span is not None and span.gain_bytes else None
+    return span
 
 
 class HiddenSpan(NamedTuple):

@@ -289,7 +289,8 @@ class OwnerSpanMerger:
                 self._expire_soon()
             if not permit or not packer.should_continue():
                 return
-            await self._replace(packer, list(filter(is_wanted, spans)), permit)
+            with self._context.core.relocating():
+                await self._replace(packer, list(filter(is_wanted, spans)), permit)
             await packer.throttle(began)
 
     def _find_spans(self, keys: Sequence[bytes]) -> tuple[Conditions, list[OverriddenSpan]]:

@@ -24,6 +24,7 @@ from blockstore.codec.messages import (
     AcceptLoss,
     ChangeRole,
     ChangeVersions,
+    EraseVolume,
     ReleaseChunks,
     ReviewAnchors,
     ReviseSnapshots,
@@ -46,6 +47,9 @@ WRITERS = ("admin", "node", "write")
 EDITORS = (*WRITERS, "edit")
 
 OPERATORS = ("admin", "node")
+_OPERATOR_OPS = (
+    WriteMirrored, AcceptLoss, ReviseSnapshots, SnapshotAlias, ReleaseChunks, ReviewAnchors, EraseVolume,
+)  # fmt: skip
 _STEP_ROLES = {
     **dict.fromkeys(("enable", "adopt", "hand-over"), (*OPERATORS, "mirror")),
     "freeze": WRITERS,
@@ -96,9 +100,7 @@ class VolumeAuthorizer:
             check_role(peer, f"changing a volume's role ({op_name})", _STEP_ROLES.get(op.step, OPERATORS))
         elif isinstance(op, ReviseSnapshots) and op.is_handover:
             check_role(peer, op_name, _STEP_ROLES["hand-over"])
-        elif isinstance(
-            op, WriteMirrored | AcceptLoss | ReviseSnapshots | SnapshotAlias | ReleaseChunks | ReviewAnchors
-        ):
+        elif isinstance(op, _OPERATOR_OPS):
             check_role(peer, op_name, OPERATORS)
         elif isinstance(op, SnapshotDelete):
             is_undo = op.is_undo and self._may_undo(peer, message.request, op.name, snapshots, now)

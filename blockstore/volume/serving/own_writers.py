@@ -58,3 +58,10 @@ class OwnWriters:
         core = self._context.core
         for writer in self._writers:
             core.finish_granted(core.journal.session, writer.finish())
+
+    def seal_idle_chunks(self) -> None:
+        """Queue the seals of the open chunks of those writers that have no write in progress."""
+        core = self._context.core
+        for writer in self._writers:
+            if not writer.chunks_in_use:
+                core.finish_granted(core.journal.session, writer.finish())

@@ -29,6 +29,7 @@ from blockstore.codec.messages import (
     AcceptLoss,
     ChangeKeys,
     ChangeSetting,
+    EraseVolume,
     ExplainChunks,
     FetchMarks,
     FetchRole,
@@ -51,7 +52,7 @@ from blockstore.codec.messages import (
 )
 from blockstore.codec.versions import decode_versioning
 from blockstore.control.transactions.deleted_parents import is_deleted_parent
-from blockstore.errors import BlockStoreError, NotOwner, PreconditionFailed
+from blockstore.errors import BlockStoreError, Busy, NotOwner, PreconditionFailed
 from blockstore.ids import ChunkId, NodeId, SessionId
 from blockstore.placement.policy import Policy
 from blockstore.runtime.cycles import weak_callback
@@ -114,6 +115,8 @@ from blockstore.volume.serving.stats import collect_stats
 from blockstore.volume.serving.submitter import RecordSubmitter, send_result
 from blockstore.volume.serving.version_stamps import VersionStamper
 from blockstore.volume.serving.watch_driver import WatchDriver
+lazy from blockstore.volume.erasure.disk_cleaner import DiskCleaner
+lazy from blockstore.volume.serving.eraser import ErasureParts, VolumeEraser
 
 QUIET_SECONDS = 0.05
 """Background work stops pausing this long after the last call.
@@ -244,6 +247,7 @@ class VolumeService:
             weak_callback(self._new_paced_packer),
         )
         self._nursery: trio.Nursery | None = None
+        self._eraser: VolumeEraser | None = None
         compactor = CloneCompactor(
             context, self.maintenance, self._reclaimer, weak_callback(self._new_paced_packer)
         )
@@ -365,6 +369,7 @@ class VolumeService:
                 self.activity.is_inspecting
                 or self.core.n_pending > 0
                 or self._reclaimer.running is not None
+                or (self._eraser is not None and self._eraser.is_running)
                 or not self.journal.core.is_idle
                 or any(
                     entry.purpose == DATA or (entry.purpose != JOURNAL and entry.session != own_session)
@@ -528,8 +533,23 @@ class VolumeService:
             if self.maintenance.anchors.has_work:
                 self.activity.wake()
             call.respond(Ok())
+        elif isinstance(op, EraseVolume):
+            self._erase(call, op)
         else:
             assert_never(op)
+
+    def _erase(self, call: IncomingCall, op: EraseVolume) -> None:
+        """Start an erasure or report its progress."""
+        if not accepts_tasks(self._nursery):
+            raise Busy("the node that serves the volume is still taking it over")
+        if self._eraser is None:
+            parts = ErasureParts(
+                self.journal, self.checkpointer, self.maintenance, self._reclaimer, self._writers,
+                self._new_paced_packer(), DiskCleaner(self._context, self.maintenance, self.repair),
+                self._space.wait_to_copy,
+            )  # fmt: skip
+            self._eraser = VolumeEraser(self._context, parts)
+        call.respond(self._eraser.respond(op, self.start_awake))
 
     def _change_versioning(self, call: IncomingCall, message: VolumeCall, op: ChangeSetting) -> None:
         """Journal the setting once the control plane guards the bucket accordingly."""

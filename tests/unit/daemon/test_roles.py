@@ -51,18 +51,19 @@ ADMINS = """
     MuteFact UnmuteFact AddDisk CheckDisk RemoveDisk SetBackupSchedule CreateAccessKey
     ReplaceNodes CreateExtendedKey RotateCredential RegisterNodeKey ConfirmNodeKey SetDeleteLogging
     CreateScopedCredential SetScope ReviewScope ListFetchedKeys SetLimit CreateCredentialWithTerms SetGateway
+    PlanErasure RecordErasure
 """
 ADMINS_AND_NODES = """
     ChangeSite ChangeMirrorSettings
     Scrub ListFragments FindFragments FetchPeerAccess RecordMirrorReport ChangeRole WriteMirrored AcceptLoss
-    SnapshotAlias ReviseSnapshots WriteMirroredVersions ReleaseChunks ReviewAnchors
+    SnapshotAlias ReviseSnapshots WriteMirroredVersions ReleaseChunks ReviewAnchors EraseVolume InspectDisk
 """
 NODES = """
     Transact FetchControlSnapshot Fence SealFragment DeleteFragment ConfirmDisk RepairFragment ExchangeSpace
     CompareFragments FetchDiskDependents ProbeNode FetchNodeDependents
 """
 RESPONSES = """
-    Diagnosis VersionPage ChunkNeeds
+    Diagnosis VersionPage ChunkNeeds ErasureProgress ErasurePlan DiskContents
     Ok Failed Hello Welcome FragmentSpec FragmentAppended FragmentData Fenced FragmentList ScrubProgress
     SpaceStates RetentionReport ScopeReport FetchedKeys
     FragmentComparison FragmentLocation WriteResponse Found LookupManyResponse KeyPage SnapshotRecord
@@ -167,7 +168,7 @@ def test_every_control_request_has_a_row_with_exactly_its_roles() -> None:
         for name, kind in RPC_MESSAGES.items()
         if kind.__module__ in modules and issubclass(kind, messages.Request)
     }
-    del expected["ReportUse"]  # The node itself serves it.
+    del expected["ReportUse"], expected["InspectDisk"]  # The node itself serves them.
     for name in expected.keys() & {*EVERYBODY.split(), "ListKeyScopes"}:
         expected[name].add("mirror")
     for name in ("FetchView", "JoinNode", "ReplaceNodes"):

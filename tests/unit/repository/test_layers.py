@@ -29,7 +29,7 @@ LAYERS = (
     "models",
     "volume.memory",
     "volume.lsm", "volume.versions",
-    "volume.chunks", "volume.journal", "volume.maintenance", "volume.serving", "volume",
+    "volume.chunks", "volume.journal", "volume.maintenance", "volume.erasure", "volume.serving", "volume",
     "daemon.setup", "daemon",
     "client",
     "admin", "devices", "objects", "trees", "expiry", "mirroring", "migration",
@@ -130,6 +130,7 @@ PURE_MODULES = {
         audit_outbox checkpoint join marks numeric_fields object_times owner quota roles segments sessions
         snapshot_notes shortfall state tail takeover value_cache views writer
     """,
+    "volume/erasure": "chunks hidden_data survey",
     "volume/lsm": "*",
     "volume/versions": "*",
     "volume/maintenance": """

@@ -58,7 +58,8 @@ NEEDS_ADMIN_OR_A_NODE_DIRECTORY = {  # tests/unit/daemon/test_roles.py checks th
     "cancel_migration create_access_key demote_all detach drain_node keep_disk keep_node move_node mute "
     "pause_node promote_all remove_backup_schedule remove_disk remove_mirror remove_peer revoke_credential "
     "rotate_access_key rotate_credential rotate_node_key set_backup_schedule set_disk_class set_machine "
-    "set_credential_gateway set_credential_scope set_limit stop_adding_mirrors sync_mirror unmute",
+    "set_credential_gateway set_credential_scope set_limit stop_adding_mirrors sync_mirror unmute erase",
+    "": "erase",
     "archive": "unwatch watch",
     "backup": "schedule unschedule",
     "cluster": "join mute readdress recover unmute",
