@@ -101,7 +101,8 @@ class SpaceAllocator:
             self._slots.end_growing(n_bytes)
             if error is None:
                 fragment.allocation = larger
-                self._inventory.take(fragment, file.allocated_bytes())
+                promised_bytes = self._slots.count_promised_bytes(fragment)
+                self._inventory.take(fragment, file.allocated_bytes() + promised_bytes)
             elif isinstance(error, NoSpace):
                 # The allocation may have partly succeeded, and the ranges hold no data yet.
                 file.submit_trim(ranges, partial(self._end, fragment, error))
@@ -116,7 +117,8 @@ class SpaceAllocator:
             self._slots.end_growing(n_bytes)
             self._end(fragment, error)
         else:
-            file.submit_allocate(ranges, grown)
+            is_sparse = not self._slots.is_preallocated(fragment.slot)
+            file.submit_allocate([(end, end) for _, end in ranges] if is_sparse else ranges, grown)
 
     def _end(self, fragment: Fragment, error: BlockStoreError | None) -> None:
         """Retry or reject the waiting appends.

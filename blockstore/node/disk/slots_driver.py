@@ -4,13 +4,16 @@ The last `reserve_bytes` of the file system are available only to `vital` fragme
 space because a delete is a journal record. A quarter of the reserve is closed to them too, since the control
 plane's log may share the disk. If other programs take the entire reserve, vital fragments use the reserved
 slots (`reserved_slots.py`). These are replenished first when space becomes available.
+
+A file system that compresses gets no preallocations except theirs. The space that open fragments may still
+write is then subtracted from its free space instead.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import OrderedDict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -34,6 +37,7 @@ from blockstore.node.disk.allocation import (
     LOG_STEP_BYTES,
     unused_ranges_when_free,
 )
+from blockstore.node.disk.fragment import Fragment
 from blockstore.node.disk.reserved_slots import (
     N_RESERVED,
     RESERVED_RANGES,
@@ -80,6 +84,8 @@ class _SlotRequest(NamedTuple):
 
 class SlotFiles:
     def __init__(self, disk: DiskIo, disk_id: DiskId, on_error: Callable[[BlockStoreError], None]) -> None:
+        self.open_fragments: Collection[Fragment] = ()
+        """A live view, which the store provides."""
         self.slots = SlotPool()
         self.reserved = ReservedSlots()
         self._disk = disk
@@ -173,12 +179,24 @@ class SlotFiles:
     def free_bytes(self) -> int:
         """Return the free bytes, or 0 if the disk is gone, which is reported once."""
         try:
-            return self._disk.free_bytes()
+            n_bytes = self._disk.free_bytes()
         except DiskFailed as error:
             if not self.is_gone:
                 self.is_gone = True
                 self._on_error(error)
             return 0
+        if self._disk.compresses:
+            return max(0, n_bytes - sum(map(self.count_promised_bytes, self.open_fragments)))
+        return n_bytes
+
+    def is_preallocated(self, slot: int) -> bool:
+        return not self._disk.compresses or self.reserved.is_in_use(slot)
+
+    def count_promised_bytes(self, fragment: Fragment) -> int:
+        """Return the space that a fragment was granted, but that the file system still counts as free."""
+        if fragment.sealed or self.is_preallocated(fragment.slot):
+            return 0
+        return max(0, fragment.allocation.data - fragment.durable)
 
     @property
     def is_full(self) -> bool:
@@ -311,7 +329,8 @@ class SlotFiles:
     ) -> None:
         """Start creating a slot's file with these ranges allocated."""
         length = ranges[-1][1] if self._disk.has_short_slots else file_bytes(slot_bytes)
-        self._disk.submit_open(file_name(slot), length, on_file, ranges)
+        is_sparse = self._disk.compresses and ranges != RESERVED_RANGES
+        self._disk.submit_open(file_name(slot), length, on_file, () if is_sparse else ranges)
 
     def _on_reserved_file(self, slot: int, outcome: DiskFile | BlockStoreError) -> None:
         """Write a free header to a newly created reserved slot file."""

@@ -74,8 +74,8 @@ _UNSUPPORTED_ERRNOS = (errno.EINVAL, errno.EOPNOTSUPP)
 class DirectIo:
     """Direct I/O on the files of one disk, used by the disk's worker threads."""
 
-    def __init__(self) -> None:
-        self._is_supported = bool(O_DIRECT)
+    def __init__(self, *, is_enabled: bool = True) -> None:
+        self._is_supported = is_enabled and bool(O_DIRECT)
         self._alignment = DirectIoAlignment()  # of the last file opened; it is the same across a disk
         self._spare: list[mmap.mmap] = []
 

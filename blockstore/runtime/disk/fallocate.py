@@ -20,7 +20,8 @@ _UNSUPPORTED_ERRNOS = (errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL)
 def allocate(fd: int, start: int, end: int) -> None:
     """Preallocate bytes [start, end), raising OSError if space is short. Do nothing if unsupported."""
     try:
-        preallocate(fd, start, end - start)
+        if start < end:
+            preallocate(fd, start, end - start)
     except OSError as error:
         if error.errno not in _UNSUPPORTED_ERRNOS:
             raise

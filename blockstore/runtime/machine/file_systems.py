@@ -1,4 +1,4 @@
-"""Warnings about file systems whose locks or syncs are unsafe for a store.
+"""Properties of mounted file systems, and warnings about those whose locks or syncs are unsafe for a store.
 
 The type comes from the kernel's mount table, and only types known to be unsafe cause a warning. It is logged,
 because under `python -W error` the `warnings` module would crash an embedded node. To suppress it, silence
@@ -58,6 +58,24 @@ def file_system_type(path: str | os.PathLike[str]) -> str:
         return find_mount_type(os.stat(path).st_dev, MOUNTS.read_text(errors="surrogateescape").splitlines())
     except OSError:
         return ""
+
+
+def is_compressing(path: str | os.PathLike[str]) -> bool:
+    """Return True if the path is on btrfs that is mounted with `compress` or `compress-force`."""
+    try:
+        lines = MOUNTS.read_text(errors="surrogateescape").splitlines()
+        mounts = [line.partition(" - ") for line in lines if " - btrfs " in line and ",compress" in line]
+        if not mounts:
+            return False
+        # Each subvolume has a device number of its own, which the table does not list.
+        descriptor = os.open(path, os.O_PATH)
+        try:
+            details = Path(f"/proc/self/fdinfo/{descriptor}").read_text().splitlines()
+        finally:
+            os.close(descriptor)
+    except OSError:
+        return False
+    return any(f"mnt_id:\t{before.split(' ')[0]}" in details for before, _, _ in mounts)
 
 
 def mounted_tree_name(path: str | os.PathLike[str]) -> str:

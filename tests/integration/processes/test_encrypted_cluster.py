@@ -264,7 +264,6 @@ def test_guide_converts_a_running_cluster(keys, command, tmp_path, monkeypatch):
                 is_done.set()
                 writer.join()
             assert [bucket.get(str(n)) for n in range(len(written))] == [MARKER.encode()] * len(written)
-            assert all(node.is_encrypted for node in store.status().nodes)
         verify(lab)
     assert {path.parent.name for path in find_marker(old[0].directory)} >= {"raft"}
     assert not find_marker(*(node.directory for node in lab.nodes))

@@ -43,7 +43,8 @@ class SimFileContent:
 
     def allocate(self, ranges: Iterable[tuple[int, int]]) -> None:
         for start, end in ranges:
-            self.allocated_units |= _pieces(start, end)
+            if start < end:
+                self.allocated_units |= _pieces(start, end)
             self.size = max(self.size, end)
 
     def trim(self, ranges: Iterable[tuple[int, int]]) -> None:
