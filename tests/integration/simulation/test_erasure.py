@@ -25,6 +25,7 @@ from blockstore.codec.messages import (
     Put,
 )
 from blockstore.control.state.views import Views
+from blockstore.daemon import disk_inspection
 from blockstore.errors import ErasureIncomplete, InvalidRequest, Unavailable
 from blockstore.ids import KiB, MiB
 from blockstore.mirroring.volumes.pair_driver import force_promote
@@ -188,7 +189,9 @@ def test_full_store_is_named_and_loses_nothing():
 
 
 @pytest.mark.parametrize("deletes_volume", [False, True])
-def test_offline_disk_is_named_and_erased_after_its_return(deletes_volume):
+def test_offline_disk_is_named_and_erased_after_its_return(monkeypatch, deletes_volume):
+    monkeypatch.setattr(disk_inspection, "PAGE_CHUNKS", 5)
+
     async def script(case):
         kept = await write_and_delete(case)
         owner = case.service("x").record.owner
@@ -283,6 +286,52 @@ def test_pass_that_has_read_a_deleted_value_is_awaited(monkeypatch):
         await case.store.erase("x")
         await trio.sleep(10)
         await assert_erased(case, VALUES)
+
+    run("replicated(1)", 1, script)
+
+
+def test_clone_that_is_created_meanwhile_is_named_and_stays_intact(monkeypatch):
+    async def script(case):
+        kept, empty_chunks = await write_and_delete(case), VolumeEraser._empty_chunks
+        reached, cloned = trio.Event(), trio.Event()
+
+        async def empty_later(*args):
+            reached.set()
+            await cloned.wait()
+            return await empty_chunks(*args)
+
+        async def create_clone():
+            await reached.wait()
+            await case.bucket.snapshot("s")
+            await case.bucket.clone("s", "clone")
+            cloned.set()
+
+        monkeypatch.setattr(VolumeEraser, "_empty_chunks", empty_later)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(create_clone)
+            assert await list_obstacles(case) == [("clone", "clone")]
+        assert await case.has_all_values(await case.store.bucket("clone"))
+        await case.store.delete_bucket("clone")
+        await case.store.erase("x")
+        await assert_erased(case, kept)
+
+    run("replicated(1)", 1, script)
+
+
+@pytest.mark.parametrize("deletes_volume", [False, True])
+def test_unfinished_rebuild_is_erased(deletes_volume):
+    async def script(case):
+        [store], epoch = case.cluster.node(1).node.disks.values(), case.service("x").record.epoch
+        chunk, data = case.service("x").core.allocator.next_chunk(), fill_with(MARKER, 8 * KiB)
+        send, receive = trio.open_memory_channel(1)
+        store.begin_rebuild(chunk, epoch, FragmentSpec(0, 1, 0, 64 * KiB), 64 * KiB, send.send_nowait)
+        store.rebuilds.append(await receive.receive(), memoryview(data), send.send_nowait)
+        await receive.receive()
+        assert find_marker(case)
+        if deletes_volume:
+            await case.store.delete_bucket("x")
+        await case.store.erase("x")
+        assert not find_marker(case)
 
     run("replicated(1)", 1, script)
 
