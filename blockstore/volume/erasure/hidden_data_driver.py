@@ -127,7 +127,7 @@ class HiddenDataRemover:
     async def _rewrite(self, find_span: FindSpan) -> bool:
         """Replace a span's base unless it hides nothing. Return False if there is no such span."""
         for _ in range(ATTEMPTS_MAX):
-            with self._context.core.relocating():
+            with self._state.relocating():
                 if (span := await self._index.read(find_span)) is None:
                     return False
                 if (old := await self._packer.read_values(span.sources())) is None:

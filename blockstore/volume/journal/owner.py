@@ -9,8 +9,7 @@ records that wait in the journal.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Generator, Iterable, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import NamedTuple
 
 from blockstore.chunk.sealing import safe_seal_length, seal_length
@@ -98,8 +97,6 @@ class OwnerCore:
         """Whether all clients are gone and none will return."""
         self._sealing: set[ChunkId] = set()  # Chunks whose seal record is in flight.
         self._dropping: set[ChunkId] = set()  # Chunks whose drop record is in flight.
-        self.relocations: set[object] = set()
-        """A token for each pass that has read values, or may have, and has yet to write them."""
         self._ended: list[PendingSeal] = []
         self.put_bytes = self.placed_bytes = 0
         """Value bytes put under this owner, and the part that clients wrote directly into chunks."""
@@ -343,16 +340,6 @@ class OwnerCore:
     def changing_chunks(self) -> set[ChunkId]:
         """The chunks whose seal or drop record is in flight."""
         return self._sealing | self._dropping
-
-    @contextmanager
-    def relocating(self) -> Generator[None]:
-        """Register a pass in `relocations` during the block."""
-        token = object()
-        self.relocations.add(token)
-        try:
-            yield
-        finally:
-            self.relocations.remove(token)
 
     def take_sealed(self) -> list[PendingSeal]:
         """Return the chunks whose seal has become durable since the last call."""

@@ -181,6 +181,8 @@ class VolumeState:
         self._being_cloned: frozenset[int] = frozenset()  # Sequences of snapshots being cloned.
         self.views = ListingViews(weak_callback(self._on_views_changed))
         self.copy_watchers: list[OnCopied] = []
+        self.relocations: set[object] = set()
+        """A token for each pass that has read values, or may have, and has yet to write them."""
         self.history_to_purge = False  # Whether versions may remain that no snapshot or view needs.
         self.audit_outbox: list[OutboxEntry] = []
         self.settings: Mapping[str, bytes] = {}
@@ -223,6 +225,16 @@ class VolumeState:
             yield
         finally:
             self.copy_watchers.remove(on_copied)
+
+    @contextmanager
+    def relocating(self) -> Generator[None]:
+        """Register a pass in `relocations` during the block."""
+        token = object()
+        self.relocations.add(token)
+        try:
+            yield
+        finally:
+            self.relocations.remove(token)
 
     def retains(self, at: int) -> bool:
         """Return True if sequence `at` is readable: the current state (0), a snapshot, view or transfer."""

@@ -86,7 +86,6 @@ class ValuePacker:
             tenure.policy.k,
         )
         self._commit, self._is_quiet, self._cache = tenure.commit, tenure.is_quiet, tenure.cache
-        self._core = tenure.core
         self.should_continue = may_go_on
         self._written: set[ChunkId] = set()
         self._forwarded: dict[Extent, tuple[Extent, ...]] = {}  # Where the current batch has put each extent.
@@ -127,7 +126,7 @@ class ValuePacker:
             keys, may_share = memory.chunk_keys.take(chunks), any(map(self._may_share, chunks))
         groups = ReferenceGroups(chunks, memory.budget.shares.chunk_keys, may_share=may_share)
         try:
-            with self._state.watch_copies(groups.on_copied), self._core.relocating():
+            with self._state.watch_copies(groups.on_copied), self._state.relocating():
                 if keys is not None:
                     await self._move_found(partial(self._look_up, keys, chunks), groups, chunks)
                 if keys is None or (self.should_continue() and self.has_live_bytes(chunks)):

@@ -289,7 +289,7 @@ class OwnerSpanMerger:
                 self._expire_soon()
             if not permit or not packer.should_continue():
                 return
-            with self._context.core.relocating():
+            with self._state.relocating():
                 await self._replace(packer, list(filter(is_wanted, spans)), permit)
             await packer.throttle(began)
 

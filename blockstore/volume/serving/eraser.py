@@ -225,8 +225,8 @@ class VolumeEraser:
                 await parts.maintenance.checkpoint_urgently()
         await parts.maintenance.segments.collect_all()
         # A pass that has read a value before its deletion would write it above the boundary.
-        relocations = set(self._context.core.relocations)
-        while not relocations.isdisjoint(self._context.core.relocations):  # noqa: ASYNC110  (one pass)
+        relocations = set(state.relocations)
+        while not relocations.isdisjoint(state.relocations):  # noqa: ASYNC110  (one pass)
             await trio.sleep(PAUSE_SECONDS_MIN)
         state.sessions.redact_failures()
         await self._wait_for_space(sum(run.info.size for run in state.map.runs))
