@@ -87,8 +87,7 @@ def check_key(key: PathLike | None, *, is_cluster: bool) -> MasterKeySource | No
         raise InvalidRequest(
             "`key` applies only to an embedded store. A cluster's nodes hold their own keys."
         )
-    path = os.fspath(key)
-    if not path or (len(path.strip()) == 64 and set(path.strip().lower()) <= set("0123456789abcdef")):
+    if not (path := os.fspath(key)):
         raise InvalidRequest("`key` must be the path of a key file from `blockstore disk-key create`.")
     with no_forks_in_imports:
         return MasterKeySource(path)

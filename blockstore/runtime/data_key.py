@@ -70,9 +70,10 @@ class FragmentCipher:
         return context
 
 
-def _split_wraps(slots: bytes) -> list[bytes]:
+def split_wraps(slots: bytes) -> tuple[bytes, ...]:
+    """Return the wrapped keys in stored key slots."""
     starts = range(KEY_ID_BYTES, len(slots) - WRAP_BYTES + 1, WRAP_BYTES)
-    return [slots[start : start + WRAP_BYTES] for start in starts]
+    return tuple(slots[start : start + WRAP_BYTES] for start in starts)
 
 
 class DataKey:
@@ -101,7 +102,7 @@ class DataKey:
     @classmethod
     def unwrap(cls, slots: bytes, masters: Sequence[bytes]) -> Self | None:
         """Return the key in `slots`, or None if none of the master keys opens it."""
-        wraps = _split_wraps(slots)
+        wraps = split_wraps(slots)
         for master in masters:
             for wrap in wraps:
                 with suppress(InvalidUnwrap):
@@ -113,9 +114,9 @@ class DataKey:
         """The form in which the key is stored."""
         return self.id + b"".join(self.wraps)
 
-    def with_slots(self, slots: bytes) -> DataKey:
-        """Return the same key with the wrappings in `slots`."""
-        return DataKey(self._secret, _split_wraps(slots), self._masters)
+    def is_opened_by_own_master(self, wrap: bytes) -> bool:
+        """Return True if this process was given the master key of the wrapping."""
+        return any(aes_key_wrap(master, self._secret) == wrap for master in self._masters)
 
     def rewrap(self, master: bytes, *, is_recovery: bool) -> DataKey:
         """Return the same key with a new master key or a new recovery key, and the other one unchanged."""

@@ -6,6 +6,7 @@ interruption both the old and the new key open the node, and either can repeat t
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 
@@ -15,7 +16,7 @@ from blockstore.daemon.setup.metadata_copies import NAME as CONTROL_COPY
 from blockstore.daemon.setup.node_directory import NodeDirectory
 from blockstore.errors import InvalidRequest, NotAStore, NotFound
 from blockstore.node.disk.formatting import check_disk, read_superblock, write_superblock
-from blockstore.runtime.data_key import DataKey
+from blockstore.runtime.data_key import DataKey, split_wraps
 from blockstore.runtime.disk.directory_lock import DirectoryLock
 from blockstore.runtime.disk.real_disk import RealDisk, inspect_real_disk, open_real_disk
 
@@ -49,28 +50,34 @@ async def change_master_key(directory: NodeDirectory, master: bytes, *, is_recov
                     error.next_step = "Mount or remove that disk, because it would keep the old key."
                     raise
             disks.append(await stack.enter_async_context(open_real_disk(path, key=key)))
-        key = _rewrap(key, disks[0], master, is_recovery=is_recovery)
-        for disk in disks:
-            _rewrite_wraps(disk, key)
+        blocks = [block for disk in disks if (block := read_superblock(disk)) is not None]
+        copies = [disk.read_file(CONTROL_COPY) for disk in disks]  # These may be refused too.
+        key = _rewrap(key, [block.key_slots for block in blocks], master, is_recovery=is_recovery)
+        for disk, block, copy in zip(disks, blocks, copies, strict=True):
+            disk.key = key
+            write_superblock(disk, block)
+            if copy is not None:  # A damaged copy is replaced by an empty one, which is damaged too.
+                disk.replace_file(CONTROL_COPY, copy)
+            disk.remove(f"{CONTROL_COPY}.new")
         directory.write(replace(node_file, key_slots=key.slots.hex()))
 
 
-def _rewrap(key: DataKey, disk: RealDisk, master: bytes, *, is_recovery: bool) -> DataKey:
-    """Return the rewrapped key. The unchanged wrapping comes from a superblock, which has a checksum."""
-    block = read_superblock(disk)
-    assert block is not None
-    changed = key.with_slots(block.key_slots).rewrap(master, is_recovery=is_recovery)
+def _rewrap(key: DataKey, disk_slots: Sequence[bytes], master: bytes, *, is_recovery: bool) -> DataKey:
+    """Return the rewrapped key, after verifying the wrapping that stays.
+
+    It comes from the key slots that opened the node, which may be damaged or outdated. Either the given key
+    opens it, or a superblock must confirm it.
+    """
+    staying = slice(0, 1) if is_recovery else slice(1, None)
+    wraps = key.wraps[staying]
+    if not any(map(key.is_opened_by_own_master, wraps)) and all(
+        split_wraps(slots)[staying] != wraps for slots in disk_slots
+    ):
+        kind, option = ("master", "without") if is_recovery else ("recovery", "with")
+        raise InvalidRequest(
+            f"node.json and the disks have different {kind} keys, perhaps after an interrupted change."
+        ).with_remedy(f"First set the {kind} key again, {option} --recovery.")
+    changed = key.rewrap(master, is_recovery=is_recovery)
     if len(set(changed.wraps)) < len(changed.wraps):
         raise InvalidRequest("The master key and the recovery key must differ.")
     return changed
-
-
-def _rewrite_wraps(disk: RealDisk, key: DataKey) -> None:
-    """Rewrite the two files of a disk that hold the wrapped key."""
-    block, copy = read_superblock(disk), disk.read_file(CONTROL_COPY)
-    assert block is not None
-    disk.key = key
-    write_superblock(disk, block)
-    if copy is not None:  # A damaged copy is replaced by an empty one, which is damaged too.
-        disk.replace_file(CONTROL_COPY, copy)
-    disk.remove(f"{CONTROL_COPY}.new")

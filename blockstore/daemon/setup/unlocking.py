@@ -27,36 +27,29 @@ def unlock_node(directory: NodeDirectory, node_file: NodeFile) -> DataKey:
     Raises:
         KeyRefused: The master key is missing or opens neither, or `control/` belongs to another key.
     """
-    slots = b""
+    own_slots, disk_slots = b"", list(_read_disk_slots(directory, node_file))
     with suppress(ValueError):
-        slots = bytes.fromhex(node_file.key_slots or "")
-    try:
-        key = unlock_slots(directory, slots)
-    except KeyRefused:
-        if directory.key_source is None or not directory.key_source.is_read:
-            raise
-        masters = [directory.key_source.read()]
-        keys = (DataKey.unwrap(slots, masters) for slots in _read_disk_slots(directory, node_file))
-        if (from_disk := next(filter(None, keys), None)) is None:
-            raise
-        key = from_disk
+        own_slots = bytes.fromhex(node_file.key_slots or "")
+    key = unlock_slots(directory, own_slots, *disk_slots)
+    _check_control(directory.control / "raft" / "snapshot-0", key)
+    if any(slots != own_slots for slots in disk_slots):
         log.warning(
-            "key_slots_outdated path=%s: The key opens the disks, but not node.json. Run `blockstore "
-            "disk-key change` to rewrite it.",
+            "key_slots_differ path=%s: node.json and the disks do not accept the same keys, so a former key "
+            "may still work. Run `blockstore disk-key change` to rewrite them.",
             directory.path,
         )
-    _check_control(directory.control / "raft" / "snapshot-0", key)
     return key
 
 
-def unlock_slots(directory: NodeDirectory, slots: bytes) -> DataKey:
-    """Return the data key in `slots`, or raise `KeyRefused`."""
+def unlock_slots(directory: NodeDirectory, *candidates: bytes) -> DataKey:
+    """Return the data key from the first key slots that the master key opens, or raise `KeyRefused`."""
     source = directory.key_source = directory.key_source or find_key_source()
     if source is None:
         raise KeyRefused(f"{directory.path} is encrypted, and no key was given.")
-    if (key := DataKey.unwrap(slots, [source.read()])) is None:
-        raise KeyRefused(f"{directory.path} is encrypted, and {source} does not open it.")
-    return key
+    for slots in candidates:
+        if (key := DataKey.unwrap(slots, [source.read()])) is not None:
+            return key
+    raise KeyRefused(f"{directory.path} is encrypted, and {source} does not open it.")
 
 
 def _read_disk_slots(directory: NodeDirectory, node_file: NodeFile) -> Iterator[bytes]:

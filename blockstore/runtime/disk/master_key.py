@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import secrets
 import shlex
 from collections.abc import Mapping
@@ -19,25 +20,25 @@ from blockstore.runtime.file_creation import create_file
 from blockstore.text_file import decode_text_file
 
 COMMAND_SECONDS: Final = 60
+_is_key = re.compile(r"\s*[0-9a-fA-F]{64}\s*").fullmatch
 
 
 class MasterKeySource:
     """A file or a command that supplies a master key. The key is read once, and is never pickled."""
 
     def __init__(self, path: str = "", command: str = "") -> None:
+        if _is_key(path or command):  # Other messages would quote it.
+            raise InvalidRequest("A disk key was given in place of the path of its file, or of a command.")
         self.path, self.command = path and os.path.abspath(os.path.expanduser(path)), command
         self._key = b""
 
-    def __reduce__(self) -> tuple[type[MasterKeySource], tuple[str, str]]:
-        return MasterKeySource, (self.path, self.command)
+    def __reduce__(self) -> tuple[object, tuple[str, ...]]:
+        """Leave a command to the receiver's environment, because its arguments may be secret."""
+        return (MasterKeySource, (self.path,)) if self.path else (find_key_source, ())
 
     def __str__(self) -> str:
-        """Describe the source without the command, whose arguments may be secret."""
+        """Describe the source without the command."""
         return f"the key in {self.path}" if self.path else f"the key from {DISK_KEY_COMMAND_VARIABLE}"
-
-    @property
-    def is_read(self) -> bool:
-        return bool(self._key)
 
     def read(self) -> bytes:
         """Return the key, or raise `KeyRefused`."""

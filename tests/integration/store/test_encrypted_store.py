@@ -274,6 +274,43 @@ def test_rotation_refuses_a_missing_disk_and_spares_the_original_of_a_copy(small
     assert not opens(small, "new.key")
 
 
+def test_rotation_never_takes_a_key_from_an_outdated_disk(small, command, monkeypatch, caplog):
+    superblock = small / "disk" / "superblock"
+    outdated = superblock.read_bytes()
+    monkeypatch.setenv(DISK_KEY_FILE_VARIABLE, "master.key")
+    command("disk-key", "change", small, "new.key")
+    superblock.write_bytes(outdated)
+    monkeypatch.setenv(DISK_KEY_FILE_VARIABLE, "new.key")
+    command("disk-key", "change", small, "wrong.key", "--recovery")
+    assert "key_slots_differ" in caplog.text
+    superblock.write_bytes(outdated)
+    command("disk-key", "change", small, "new.key")
+    keys = ("master", "recovery", "new", "wrong")
+    assert [opens(small, f"{key}.key") for key in keys] == [False, False, True, True]
+
+
+def test_rotation_keeps_no_wrapping_that_it_cannot_verify(small, command, monkeypatch):
+    fields = json.loads((small / "node.json").read_text())
+    (small / "node.json").write_text(json.dumps(fields | {"key_slots": fields["key_slots"][:-8] + "0" * 8}))
+    monkeypatch.setenv(DISK_KEY_FILE_VARIABLE, "master.key")
+    assert "--recovery" in command("disk-key", "change", small, "new.key", code=64).err
+    command("disk-key", "change", small, "recovery.key", "--recovery")
+    command("disk-key", "change", small, "new.key")
+    assert opens(small, "recovery.key")
+
+
+def test_misplaced_key_is_never_printed_or_pickled(small, command, monkeypatch):
+    secret = Path("master.key").read_text().strip()
+    assert secret not in command("disk-key", "change", small, secret, code=64).err
+    for name in (DISK_KEY_FILE_VARIABLE, DISK_KEY_COMMAND_VARIABLE):
+        with monkeypatch.context() as environment:
+            environment.setenv(name, secret)
+            assert secret not in command("ls", "--store", small, code=64).err
+    monkeypatch.setenv(DISK_KEY_COMMAND_VARIABLE, f"echo {secret}")
+    with blockstore.open(small) as store:
+        assert secret.encode() not in pickle.dumps(store)
+
+
 class Interrupted(BaseException):
     pass
 

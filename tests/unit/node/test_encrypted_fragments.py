@@ -77,6 +77,14 @@ def test_recovered_fragment_accepts_no_writer(harness):
     assert isinstance(harness.appended(A, harness.state(A).length, b"other content"), FragmentSealed)
 
 
+def test_rebuild_of_a_recovered_fragment_takes_a_new_salt(harness):
+    harness.crash(Random(0))
+    rebuilt = []
+    harness.store.begin_rebuild(A, 1, SPEC, len(DATA) + 1, rebuilt.append)
+    harness.disk.settle()
+    assert rebuilt[0].header.salt != harness.store.inventory.by_chunk[A].header.salt
+
+
 def test_pieces_under_a_lost_salt_are_not_recovered():
     """One power failure keeps only a first append's data, and a second one only the header of its retry."""
     free = FragmentHeader(SlotState.FREE, 1, DISK, 1, 0, SPEC.capacity)
