@@ -23,8 +23,8 @@ from benchmarks.markdown import section, spread, table
 from blockstore import aio
 from blockstore.config import DISK_KEY_FILE_VARIABLE
 from blockstore.daemon.local_cluster import LocalCluster
+from blockstore.daemon.setup.master_key import MasterKeySource, create_key_file
 from blockstore.ids import KiB, MiB
-from blockstore.runtime.disk.master_key import MasterKeySource, create_key_file
 from blockstore.runtime.disk.real_file import RealFile
 from blockstore_cli.dev import wait_until_settled
 

@@ -477,3 +477,7 @@ DISK_KEY_FILE_VARIABLE = "BLOCKSTORE_DISK_KEY_FILE"
 DISK_KEY_COMMAND_VARIABLE = "BLOCKSTORE_DISK_KEY_COMMAND"
 DISK_KEY_VARIABLES = (DISK_KEY_FILE_VARIABLE, DISK_KEY_COMMAND_VARIABLE)
 """The variables that supply the master key of an encrypted node. They never turn encryption on."""
+
+SEALED_MAGIC = b"BSTSEAL1"
+"""How encrypted metadata begins (`runtime/data_key.py`). A plain node recognizes it too."""
+KEY_ID_BYTES = 4

@@ -43,7 +43,7 @@ from blockstore.runtime.net.client_certificate import ClientCertificate
 from blockstore.sync.protected import protect_credentials
 from blockstore.version import RELEASE
 from blockstore.volume.memory.shares import to_budget_bytes
-lazy from blockstore.runtime.disk.master_key import MasterKeySource
+lazy from blockstore.daemon.setup.master_key import MasterKeySource
 
 if TYPE_CHECKING:
     from blockstore.volume.serving.hosting_driver import VolumeHost

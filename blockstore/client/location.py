@@ -22,7 +22,7 @@ from blockstore.runtime.interfaces import Address, host_port
 from blockstore.runtime.machine.fork_safety import no_forks_in_imports
 
 if TYPE_CHECKING:  # Defining the dataclass would resolve a lazy import.
-    from blockstore.runtime.disk.master_key import MasterKeySource
+    from blockstore.daemon.setup.master_key import MasterKeySource
 
 DEFAULT_PORT = 7440
 VARIABLES = (

@@ -20,6 +20,7 @@ DATA_AT_RISK = frozenset({
     "disk_missing", "disk_replaced", "first_directory_recovered", "journal_tail_not_copied",
     "journal_tail_unconfirmed", "journal_tail_unreadable", "mirror_job_ended", "raft_disk_full",
     "raft_log_untrusted", "scheduled_snapshot_failed", "snapshot_schedule_invalid", "writes_lost",
+    "key_slots_differ",
 })  # fmt: skip
 """The events, named by the first word of a warning, that report damage or a protection that has failed."""
 

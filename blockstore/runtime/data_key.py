@@ -23,8 +23,8 @@ from cryptography.hazmat.primitives.ciphers import Cipher, CipherContext, algori
 from cryptography.hazmat.primitives.ciphers.aead import AESGCMSIV
 from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap, aes_key_wrap
 
+from blockstore.config import KEY_ID_BYTES, SEALED_MAGIC
 from blockstore.errors import foreign_key
-from blockstore.runtime.interfaces import KEY_ID_BYTES, SEALED_MAGIC, Buffer
 
 KEY_BYTES: Final = 32
 WRAP_BYTES: Final = KEY_BYTES + 8
@@ -52,7 +52,7 @@ class FragmentCipher:
     def __init__(self, key: bytes) -> None:
         self.key, self._algorithm = key, algorithms.AES256(key)
 
-    def apply(self, offset: int, data: Buffer) -> bytes:
+    def apply(self, offset: int, data: bytes | bytearray | memoryview) -> bytes:
         """Encrypt or decrypt the fragment's bytes at `offset`."""
         return self._create_context(offset).update(data)
 
@@ -74,6 +74,19 @@ def split_wraps(slots: bytes) -> tuple[bytes, ...]:
     """Return the wrapped keys in stored key slots."""
     starts = range(KEY_ID_BYTES, len(slots) - WRAP_BYTES + 1, WRAP_BYTES)
     return tuple(slots[start : start + WRAP_BYTES] for start in starts)
+
+
+def format_slots(slots: bytes) -> str:
+    """Return the form of key slots in `node.json`, which has no checksum of its own."""
+    return f"{slots.hex()}{zlib.crc32(slots):08x}"
+
+
+def parse_slots(text: str) -> bytes:
+    """Return the key slots from `format_slots`, or b"" if they are damaged."""
+    with suppress(ValueError):
+        if format_slots(slots := bytes.fromhex(text[:-8])) == text:
+            return slots
+    return b""
 
 
 class DataKey:

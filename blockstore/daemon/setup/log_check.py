@@ -30,7 +30,15 @@ from blockstore.control.member_list import read_members
 from blockstore.control.recovery import INDICES_SKIPPED
 from blockstore.control.state.views import Views
 from blockstore.daemon.setup.metadata_copies import advise_sole_voter, read_copy
-from blockstore.errors import BlockStoreError, ControlLost, Corrupt, FileRefused, NotAStore, UnknownFormat
+from blockstore.errors import (
+    BlockStoreError,
+    ControlLost,
+    Corrupt,
+    FileRefused,
+    KeyRefused,
+    NotAStore,
+    UnknownFormat,
+)
 from blockstore.ids import ChunkId, DiskId, NodeId
 from blockstore.node.disk.fragment_store import FragmentStore
 from blockstore.node.disk.slots_driver import FOLDER, list_slots
@@ -139,7 +147,7 @@ def _read_copied_commit(disks: Mapping[DiskId, DiskIo]) -> tuple[int, int] | Non
 def _read_newest_copy(disks: Mapping[DiskId, DiskIo]) -> RaftSnapshot | None:
     copies = list[RaftSnapshot | None]()
     for disk in disks.values():
-        with suppress(FileRefused):  # The next change rewrites it.
+        with suppress(FileRefused, KeyRefused):  # The next change rewrites it.
             copies.append(read_copy(disk))
     return max(filter(None, copies), key=lambda copy: copy.index, default=None)
 

@@ -167,8 +167,9 @@ def restore_metadata_if_lost(
                 f"Run `blockstore cluster status` with another node's address. If the cluster has a leader, "
                 f"only this node is affected: copy the file {NAME} from a data disk of a running node to "
                 f"{disk_path}, make it readable by this node's user, and start this node again. If that node "
-                "is encrypted, this start needs a key that opens both nodes. Only if the other nodes cannot "
-                "elect a leader, or there are none, run `blockstore cluster recover DIRECTORY --dry-run`."
+                "is encrypted, this one must be too, and start with a key that opens both. Only if the other "
+                "nodes cannot elect a leader, or there are none, run `blockstore cluster recover DIRECTORY "
+                "--dry-run`."
             )
         raise error
     bootstrap_from_copy(control_disk, me, copy)

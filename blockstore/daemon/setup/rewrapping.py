@@ -14,9 +14,9 @@ from blockstore.daemon.setup.embedded_directories import find_disks
 from blockstore.daemon.setup.embedded_home import claim_disks
 from blockstore.daemon.setup.metadata_copies import NAME as CONTROL_COPY
 from blockstore.daemon.setup.node_directory import NodeDirectory
-from blockstore.errors import InvalidRequest, NotAStore, NotFound
+from blockstore.errors import BlockStoreError, InvalidRequest, NotAStore, NotFound, of_store_file
 from blockstore.node.disk.formatting import check_disk, read_superblock, write_superblock
-from blockstore.runtime.data_key import DataKey, split_wraps
+from blockstore.runtime.data_key import DataKey, format_slots, split_wraps
 from blockstore.runtime.disk.directory_lock import DirectoryLock
 from blockstore.runtime.disk.real_disk import RealDisk, inspect_real_disk, open_real_disk
 
@@ -53,19 +53,26 @@ async def change_master_key(directory: NodeDirectory, master: bytes, *, is_recov
         blocks = [block for disk in disks if (block := read_superblock(disk)) is not None]
         copies = [disk.read_file(CONTROL_COPY) for disk in disks]  # These may be refused too.
         key = _rewrap(key, [block.key_slots for block in blocks], master, is_recovery=is_recovery)
-        for disk, block, copy in zip(disks, blocks, copies, strict=True):
-            disk.key = key
-            write_superblock(disk, block)
-            if copy is not None:  # A damaged copy is replaced by an empty one, which is damaged too.
-                disk.replace_file(CONTROL_COPY, copy)
-            disk.remove(f"{CONTROL_COPY}.new")
-        directory.write(replace(node_file, key_slots=key.slots.hex()))
+        try:
+            for disk, block, copy in zip(disks, blocks, copies, strict=True):
+                disk.key = key
+                write_superblock(disk, block)
+                if copy is not None:  # A damaged copy is replaced by an empty one, which is damaged too.
+                    disk.replace_file(CONTROL_COPY, copy)
+                disk.remove(f"{CONTROL_COPY}.new")
+            directory.write(replace(node_file, key_slots=format_slots(key.slots)))
+        except (BlockStoreError, OSError) as error:
+            failure = (
+                error if isinstance(error, BlockStoreError) else of_store_file(error, str(directory.path))
+            )
+            failure.next_step = "The change is incomplete. Keep both keys until you have repeated it."
+            raise failure from error.__cause__
 
 
 def _rewrap(key: DataKey, disk_slots: Sequence[bytes], master: bytes, *, is_recovery: bool) -> DataKey:
     """Return the rewrapped key, after verifying the wrapping that stays.
 
-    It comes from the key slots that opened the node, which may be damaged or outdated. Either the given key
+    It comes from the key slots that opened the node, which may be outdated. Either the given key
     opens it, or a superblock must confirm it.
     """
     staying = slice(0, 1) if is_recovery else slice(1, None)

@@ -114,6 +114,11 @@ class UnwipedSlots:
         """Call `on_done` when the current slots are settled, with an error if any slot keeps its bytes."""
         self._wait_for(set(self._slots), on_done)
 
+    def fail_waiters(self, error: BlockStoreError) -> None:
+        waiters, self._waiters = self._waiters, []
+        for _, on_done in waiters:
+            on_done(error)
+
     def _wait_for(self, slots: set[int], on_done: OnDone) -> None:
         if slots:
             self._waiters.append((slots, on_done))

@@ -16,6 +16,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import chain
 from typing import NamedTuple
 
 from blockstore.codec.files.fragment_file import (
@@ -84,8 +85,8 @@ class _SlotRequest(NamedTuple):
 
 class SlotFiles:
     def __init__(self, disk: DiskIo, disk_id: DiskId, on_error: Callable[[BlockStoreError], None]) -> None:
-        self.open_fragments: Collection[Fragment] = ()
-        """A live view, which the store provides."""
+        self.unsealed: list[Collection[Fragment]] = []
+        """Live views of the open fragments and the unfinished rebuilds."""
         self.slots = SlotPool()
         self.reserved = ReservedSlots()
         self._disk = disk
@@ -116,6 +117,7 @@ class SlotFiles:
         for file in self._files.values():
             file.close()
         self._files.clear()
+        self.unwiped.fail_waiters(DiskFailed(self._disk.path, "it is being closed"))
 
     def file(self, slot: int) -> DiskFile:
         """Return the slot's open file from an LRU cache."""
@@ -186,7 +188,7 @@ class SlotFiles:
                 self._on_error(error)
             return 0
         if self._disk.compresses:
-            return max(0, n_bytes - sum(map(self.count_promised_bytes, self.open_fragments)))
+            return max(0, n_bytes - sum(map(self.count_promised_bytes, chain(*self.unsealed))))
         return n_bytes
 
     def is_preallocated(self, slot: int) -> bool:

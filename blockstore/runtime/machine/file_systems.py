@@ -7,8 +7,10 @@ the logger `blockstore.file_system`.
 
 from __future__ import annotations
 
+import fcntl
 import logging
 import os
+import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
@@ -16,6 +18,10 @@ from typing import Final
 log = logging.getLogger("blockstore.file_system")
 
 MOUNTS = Path("/proc/self/mountinfo")
+
+_FS_IOC_GETFLAGS: Final = 0x80086601
+_UNCOMPRESSED_FLAGS: Final = 0x800000 | 0x400
+"""FS_NOCOW_FL and FS_NOCOMP_FL, which `chattr +C` and `chattr +m` set."""
 
 _LOCK_LOST = (
     "a long network outage can release the store's lock and let another machine write at the same time"
@@ -61,21 +67,24 @@ def file_system_type(path: str | os.PathLike[str]) -> str:
 
 
 def is_compressing(path: str | os.PathLike[str]) -> bool:
-    """Return True if the path is on btrfs that is mounted with `compress` or `compress-force`."""
+    """Return True if a directory is on btrfs with `compress` or `compress-force`, and does not opt out."""
     try:
         lines = MOUNTS.read_text(errors="surrogateescape").splitlines()
         mounts = [line.partition(" - ") for line in lines if " - btrfs " in line and ",compress" in line]
         if not mounts:
             return False
         # Each subvolume has a device number of its own, which the table does not list.
-        descriptor = os.open(path, os.O_PATH)
+        descriptor = os.open(path, os.O_RDONLY)
         try:
             details = Path(f"/proc/self/fdinfo/{descriptor}").read_text().splitlines()
+            flags = int.from_bytes(fcntl.ioctl(descriptor, _FS_IOC_GETFLAGS, bytes(8))[:4], sys.byteorder)
         finally:
             os.close(descriptor)
     except OSError:
         return False
-    return any(f"mnt_id:\t{before.split(' ')[0]}" in details for before, _, _ in mounts)
+    return not flags & _UNCOMPRESSED_FLAGS and any(
+        f"mnt_id:\t{before.split(' ')[0]}" in details for before, _, _ in mounts
+    )
 
 
 def mounted_tree_name(path: str | os.PathLike[str]) -> str:

@@ -17,14 +17,14 @@ from blockstore.formatting import escape_name
 from blockstore_cli.output import print_notice, print_result
 from blockstore_cli.settings import LocalCommand, example
 from blockstore_cli.suggestions import SuggestingGroup
-lazy from blockstore.daemon.setup.rewrapping import change_master_key
-lazy from blockstore.daemon.setup.setup import init_embedded
-lazy from blockstore.runtime.disk.master_key import (
+lazy from blockstore.daemon.setup.master_key import (
     MasterKeySource,
     create_key_file,
     find_key_source,
     parse_master_key,
 )
+lazy from blockstore.daemon.setup.rewrapping import change_master_key
+lazy from blockstore.daemon.setup.setup import init_embedded
 
 KEY_INPUT_BYTES_MAX = 4096
 

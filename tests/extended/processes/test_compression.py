@@ -41,6 +41,8 @@ def read_free_bytes(directory):
 def test_subvolumes_count_and_other_file_systems_do_not(btrfs, tmp_path):
     subprocess.run(["btrfs", "-q", "subvolume", "create", btrfs / "sub"], check=True)
     assert [is_compressing(path) for path in (btrfs, btrfs / "sub", tmp_path)] == [True, True, False]
+    subprocess.run(["chattr", "+C", btrfs / "sub"], check=True)
+    assert not is_compressing(btrfs / "sub")
 
 
 def test_text_is_compressed_and_a_full_disk_still_deletes(btrfs):

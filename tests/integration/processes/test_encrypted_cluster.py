@@ -14,8 +14,8 @@ import blockstore
 from blockstore.chunk.short_circuit import READS_BEFORE_LOCATE
 from blockstore.config import DISK_KEY_FILE_VARIABLE
 from blockstore.daemon.local_cluster import LocalCluster, LocalNode, find_free_ports
+from blockstore.daemon.setup.master_key import MasterKeySource
 from blockstore.daemon.setup.node_directory import NodeDirectory
-from blockstore.runtime.disk.master_key import MasterKeySource
 from blockstore_cli.dev import wait_until_settled
 from tests.integration.processes.test_mirror_job import berlin, expect_copy
 from tests.smoke.test_cluster import (

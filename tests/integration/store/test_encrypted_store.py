@@ -18,11 +18,12 @@ import blockstore
 import blockstore.asyncio
 from blockstore import aio
 from blockstore.config import DISK_KEY_COMMAND_VARIABLE, DISK_KEY_FILE_VARIABLE
+from blockstore.daemon.setup.master_key import MasterKeySource
 from blockstore.daemon.setup.node_directory import NodeDirectory
 from blockstore.daemon.setup.rewrapping import change_master_key
+from blockstore.daemon.setup.setup import init_embedded
 from blockstore.errors import InvalidRequest, KeyRefused
 from blockstore.runtime.data_key import DataKey
-from blockstore.runtime.disk.master_key import MasterKeySource
 from blockstore_cli.gateways.container import prepare_server
 from tests.support.command_line import command
 from tests.support.disk_keys import MARKER, find_marker, marked_value, read_stamps, write_key
@@ -216,9 +217,12 @@ def test_copy_with_delete_spares_the_key(small, command, monkeypatch):
     assert {path.name for path in Path("out").iterdir()} == {"x", "master.key"}
 
 
-def test_damaged_node_file_falls_back_to_the_disks(small, command, monkeypatch):
+@pytest.mark.parametrize("position", [10, 100], ids=["master", "recovery"])
+def test_damaged_node_file_falls_back_to_the_disks(small, command, monkeypatch, position):
     fields = json.loads((small / "node.json").read_text())
-    (small / "node.json").write_text(json.dumps(fields | {"key_slots": "damaged"}))
+    slots = fields["key_slots"]
+    damaged = f"{slots[:position]}{int(slots[position], 16) ^ 1:x}{slots[position + 1 :]}"
+    (small / "node.json").write_text(json.dumps(fields | {"key_slots": damaged}))
     assert opens(small, "master.key")
     assert not opens(small, "wrong.key")
     monkeypatch.setenv(DISK_KEY_FILE_VARIABLE, "master.key")
@@ -234,6 +238,24 @@ def test_lost_first_directory_is_rebuilt_encrypted(small):
     blockstore.open([*paths, "store/c"], key="recovery.key", accept_empty_disks=True).close()
     assert opens(small, "master.key")
     assert not find_marker(Path("store"))
+
+
+def test_interrupted_setup_is_not_completed_with_fewer_keys(command, monkeypatch):
+    with monkeypatch.context() as patches:
+        patches.setattr(NodeDirectory, "write", lambda *_: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            init_embedded([Path("data")], [bytes(32), b"1" * 32])
+    for key in (None, "master.key"):
+        with pytest.raises(InvalidRequest, match="interrupted"):
+            blockstore.open("data", key=key)
+    monkeypatch.setenv(DISK_KEY_FILE_VARIABLE, "master.key")
+    command("disk-key", "init", "data", "--recovery-key", "recovery.key")
+    blockstore.open("data", key="recovery.key").close()
+
+
+def test_foreign_copy_of_the_metadata_stops_no_intact_store(small):
+    (small / "disk" / "control-copy").write_bytes(DataKey.create([bytes(32)]).seal_file("control-copy", b"x"))
+    assert opens(small, "master.key")
 
 
 def find_old_wraps(key):
@@ -290,9 +312,10 @@ def test_rotation_never_takes_a_key_from_an_outdated_disk(small, command, monkey
 
 
 def test_rotation_keeps_no_wrapping_that_it_cannot_verify(small, command, monkeypatch):
-    fields = json.loads((small / "node.json").read_text())
-    (small / "node.json").write_text(json.dumps(fields | {"key_slots": fields["key_slots"][:-8] + "0" * 8}))
+    outdated = (small / "node.json").read_text()
     monkeypatch.setenv(DISK_KEY_FILE_VARIABLE, "master.key")
+    command("disk-key", "change", small, "wrong.key", "--recovery")
+    (small / "node.json").write_text(outdated)
     assert "--recovery" in command("disk-key", "change", small, "new.key", code=64).err
     command("disk-key", "change", small, "recovery.key", "--recovery")
     command("disk-key", "change", small, "new.key")

@@ -11,7 +11,7 @@ from blockstore.codec.checksum import crc32c
 from blockstore.codec.files.fragment_file import DATA_START, HEADER_BYTES, LOG_START
 from blockstore.codec.messages import FragmentSpec
 from blockstore.config import RESERVE_JOURNAL_BYTES
-from blockstore.errors import DiskFailed, NoSpace
+from blockstore.errors import Busy, DiskFailed, NoSpace
 from blockstore.ids import KiB, MiB
 from blockstore.runtime.disk.real_disk import open_real_disk
 from blockstore.runtime.interfaces import FileWrite
@@ -131,6 +131,45 @@ def test_append_that_a_seal_cut_off_is_wiped_on_request(harness, is_restarted):
     assert not harness.disk.find(MARKER)
     harness.crash(Random(0))
     assert harness.read(A, 0, 4) == b"live"
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_piece_that_reaches_beyond_the_seal_stays_readable(harness, monkeypatch, is_restarted):
+    monkeypatch.setattr("tests.support.simulator.disk_content.ALLOCATION_BYTES", 4 * KiB)
+    harness.appended(A, 0, SECRET)
+    harness.sealed(A, 1000)
+    if is_restarted:
+        harness.restart()
+    assert wait_for_wipes(harness) is None
+    assert harness.read(A, 0, 1000) == SECRET[:1000]
+
+
+def test_failed_wipe_of_a_tail_is_final(harness):
+    harness.appended(A, 0, b"live")
+    harness.appended(A, 4, SECRET)
+    harness.sealed(A, 4)
+    harness.disk.inject("sync", error := DiskFailed("sim", "Input/output error"), file_of(harness, A))
+    assert [wait_for_wipes(harness) for _ in range(2)] == [error, error]
+
+
+def test_closing_ends_the_wait(written):
+    outcomes = []
+    written.store.delete(A, 1, lambda _: None)
+    written.store.when_wiped(outcomes.append)
+    written.store.close()
+    written.disk.settle()
+    assert list(map(type, outcomes)) == [DiskFailed]
+
+
+def test_retried_delete_spares_the_next_fragment_of_the_slot(written, monkeypatch):
+    name, data = file_of(written, A), bytes_for(1, 50_000)
+    with monkeypatch.context() as patches:  # As when the fence file must grow without a free descriptor.
+        patches.setattr(written.store._fence_store, "remember", lambda _, on_done: on_done(Busy("files")))
+        assert isinstance(written.deleted(A), Busy)
+    written.appended(B, 0, data)
+    assert file_of(written, B) == name
+    assert written.deleted(A) is None
+    assert written.read(B, 0, len(data)) == data
 
 
 def test_slot_is_wiped_where_holes_cannot_be_punched(written, monkeypatch):

@@ -64,6 +64,7 @@ NEEDS_ADMIN_OR_A_NODE_DIRECTORY = {  # tests/unit/daemon/test_roles.py checks th
     "backup": "schedule unschedule",
     "cluster": "join mute readdress recover unmute",
     "credential": "recover revoke rotate set-gateway set-scope",
+    "disk-key": "change create init",
     "limit": "set",
     "mirror": "add cancel-demotion detach remove sync",
     "node": "add-disk discard-damaged drain keep keep-disk move pause rejoin remove remove-disk replace "
