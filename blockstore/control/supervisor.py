@@ -37,8 +37,14 @@ from blockstore.control.state.default_policies import (
 from blockstore.control.state.group_table import table_transaction, tables_due, topology_of
 from blockstore.control.state.limits import update_limits
 from blockstore.control.state.membership_audit import with_drain_event
-from blockstore.control.state.voters import VoterCandidate, VoterConfiguration, next_membership
+from blockstore.control.state.voters import (
+    VoterCandidate,
+    VoterConfiguration,
+    is_needed_for_quorum,
+    next_membership,
+)
 from blockstore.control.transactions.decommission import (
+    RETIRING,
     MemberAges,
     departure_transaction,
     next_departure,
@@ -363,6 +369,11 @@ class Supervisor:
             for record in self._replica.views.nodes()
         ]
 
+    def _is_needed(self, node: NodeId) -> bool:
+        members = frozenset(member.node for member in self._replica.views.nodes())
+        live = members & (self._live.live(self._clock.now()) | {self._replica.me})
+        return is_needed_for_quorum(node, self._replica.raft.voters, live)
+
     # --- tables
 
     async def _maintain_tables(self) -> None:
@@ -417,6 +428,8 @@ class Supervisor:
             views = replica.views
             if replica.me not in (eligible := self._reports.eligible_owners()):
                 replica.raft.resign(replica.raft.voters - eligible)  # commits may wait for its disk or port
+            elif (own := views.node(replica.me)) and own.state == RETIRING and self._is_needed(own.node):
+                replica.raft.resign([node.node for node in views.nodes() if node.state == RETIRING])
             departure = next_departure(
                 views,
                 self._reports.missed_seconds,
@@ -430,7 +443,9 @@ class Supervisor:
                 if departure.lost or departure.returned:
                     planned = departure_transaction(views, departure, replica.next_request())
                     await replica.commit_here(planned, self._deadline())
-                for node in departure.retired:
+                # One at a time, because the next removal must not count on this node's vote.
+                retired = [node for node in departure.retired if not self._is_needed(node.node)][:1]
+                for node in retired:
                     removal = remove_node(views, node=node.node, request=replica.next_request())
                     if removal is not None:
                         removal = with_drain_event(views, removal, node, replica.me, self._clock.wall())
@@ -446,5 +461,5 @@ class Supervisor:
                 self._event("disk-lost", text)
             for disk in departure.returned:
                 self._event("disk-found", f"Disk {disk.disk} of node {disk.node} is back.")
-            for node in departure.retired:
+            for node in retired:
                 self._event("node-removed", f"Node {node.node} was drained and removed from the cluster.")

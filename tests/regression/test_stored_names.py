@@ -59,6 +59,7 @@ APPENDED_FIELDS = {
         "is_snapshot",
     ],
     "backup version set": ["archives", "credentials_listed", "limits"],
+    "node.json": ["key_slots"],
     "node.json disk": ["removing"],
     "durability assumptions": ["machine_failures_a_year"],
 }

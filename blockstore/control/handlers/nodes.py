@@ -23,6 +23,7 @@ from blockstore.control.state.audit_trail import with_events
 from blockstore.control.state.class_guard import check_classes_remain
 from blockstore.control.state.membership_audit import describe_location
 from blockstore.control.state.views import Views
+from blockstore.control.state.voters import is_needed_for_quorum
 from blockstore.control.transactions import commands, credentials, decommission, disk_classes, replacement
 from blockstore.control.transactions.commands import NodeEndpoints
 from blockstore.control.transactions.credentials import JOIN
@@ -151,6 +152,8 @@ async def change_node(context: CallContext, call: IncomingCall, message: ChangeN
                 f"Node {node} is still running: node {context.replica.me} cannot reach it, but other "
                 f"nodes can. Drain node {node} before you remove it."
             )
+        if len(views.nodes()) > 1 and is_needed_for_quorum(node, context.replica.raft.voters, observed.live):
+            raise InvalidRequest(f"The control plane needs the vote of node {node}. Drain it first.")
         if node in observed.live:
             check_classes_remain(views, [disk.disk for disk in views.disks_of(node)], f"node {node}")
         if node not in observed.live and context.observer.may_live(node):

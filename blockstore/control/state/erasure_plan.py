@@ -29,7 +29,11 @@ def plan_erasure(views: Views, name: str, is_live: Callable[[NodeId], bool]) -> 
         tuple(each for each in deleted if not views.clones_of(each)),
         list_disks(views, is_live),
         tuple(obstacle for each in deleted for obstacle in find_clones(views, each)),
-        (*_find_mirrors(views, volume, deleted), *_find_repositories(views, name, volume)),
+        (
+            *_find_mirrors(views, volume, deleted),
+            *_find_mirror_credentials(views),
+            *_find_repositories(views, name, volume),
+        ),
     )
 
 
@@ -43,7 +47,7 @@ def find_clones(views: Views, volume: VolumeId) -> Iterator[Remainder]:
     for clone in sorted(views.clones_of(volume)):
         record = views.volume(clone)
         if record is not None and record.kind != DELETED:
-            text = f"The clone {record.name!r} shares the volume's stored data. Flatten or delete the clone."
+            text = f"The clone {record.name!r} shares the volume's stored data. Delete it, or run `flatten`."
             yield Remainder("clone", record.name, text)
 
 
@@ -69,6 +73,14 @@ def _find_mirrors(views: Views, volume: VolumeId, deleted: Sequence[VolumeId]) -
     for peer in views.peers() if deleted else ():  # A deletion removes the record of the pair.
         if mirror is None or peer.name != mirror.peer:
             yield Remainder("mirror", peer.name, f"Peer {peer.name!r} may have a copy of the deleted volume.")
+
+
+def _find_mirror_credentials(views: Views) -> Iterator[Remainder]:
+    """Yield the only trace of a site that pulls from this one without being its peer."""
+    for credential in views.credentials():
+        if credential.role == "mirror":
+            text = f"The site that uses the credential {credential.name!r} may have a mirror of the volume."
+            yield Remainder("mirror", credential.name, text)
 
 
 def _find_repositories(views: Views, name: str, volume: VolumeId) -> Iterator[Remainder]:

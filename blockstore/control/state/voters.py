@@ -11,6 +11,9 @@ machine's failure could end the quorum. The new voter is added first, and only w
 A voter that is silent for `VOTER_DEAD_SECONDS` is replaced once another node is live and nearly caught up. It
 is removed before its successor is added, so that no majority includes both.
 
+A removed node is rejected by its peers, so it is removed only if the quorum does not need it. A sole voter
+that retires therefore promotes a learner and resigns, and its successor demotes it.
+
 Source: Ongaro, "Consensus: Bridging Theory and Practice", chapter 4 (one server at a time; learners catch up
 first).
 """
@@ -59,6 +62,11 @@ def target_voter_count(n_nodes: int, n_machines: int = 0) -> int:
     return 3 if size < 5 else 5
 
 
+def is_needed_for_quorum(node: NodeId, voters: frozenset[NodeId], live: frozenset[NodeId]) -> bool:
+    """Return True if the node is a live voter without which the live voters are no majority."""
+    return node in voters & live and len(voters & live) - 1 <= len(voters) // 2
+
+
 def next_membership(
     current: VoterConfiguration, nodes: Collection[VoterCandidate], leader: NodeId
 ) -> VoterConfiguration | None:
@@ -76,6 +84,11 @@ def next_membership(
     n_target = target_voter_count(len(candidates), len({candidate.machine for candidate in nodes}))
     ready = _ready(current, candidates)
     best = _best_candidate(current, candidates, ready)
+    if n_target == 1 and leader in candidates and candidates[leader].record.state == "retiring":
+        if len(current.voters) == 1 and best is not None:
+            return VoterConfiguration(current.voters | {best}, current.learners - {best})
+        if current.voters == candidates.keys():
+            return None
     if len(current.voters) < n_target:
         # An even number of voters tolerates no more failures than one voter fewer, and loses its quorum more
         # easily. Promote to an even number only if the next learner is ready too.

@@ -44,3 +44,34 @@ def test_dead_node_with_last_copy_of_clone_data_is_not_removed() -> None:
         assert await case.has_all_values(clone)
 
     run("replicated(1)", 4, script)
+
+
+async def wait_for_removal(case, number):
+    async def is_gone():
+        return all(node.node != number for node in (await case.store.status(timeout=20.0)).nodes)
+
+    await async_wait_until(is_gone, poll_seconds=0.5, simulated_seconds=120.0)
+    case.cluster.scrap(case.cluster.node(number))
+    await case.store.create_bucket("later", timeout=20.0)
+    assert await case.has_all_values()
+
+
+def test_sole_voter_is_removed_after_it_hands_over():
+    async def script(case):
+        await case.store.remove_node(1, timeout=20.0)
+        await wait_for_removal(case, 1)
+
+    run("replicated(1)", 2, script)
+
+
+def test_voter_stays_while_another_is_offline():
+    async def script(case):
+        case.cluster.kill(case.cluster.node(3), power=False)
+        await trio.sleep(3.0)
+        await case.store.remove_node(2, timeout=20.0)
+        await trio.sleep(60.0)
+        assert len((await case.store.status(timeout=20.0)).nodes) == 3
+        case.cluster.start(case.cluster.node(3))
+        await wait_for_removal(case, 2)
+
+    run("replicated(1)", 3, script)

@@ -132,7 +132,7 @@ def test_deletes_pass_the_writes_that_wait_for_a_slow_pass(monkeypatch):
     read = ValuePacker._read_all
 
     async def read_slowly(*args):
-        await trio.sleep(3)
+        await trio.sleep(8)
         return await read(*args)
 
     async def script(case):

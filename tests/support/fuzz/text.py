@@ -16,6 +16,7 @@ from blockstore.codec.files import copy_record
 from blockstore.codec.scope import parse_scope
 from blockstore.config import HTTP_HEADER_BYTES_MAX
 from blockstore.daemon import local_cluster
+from blockstore.daemon.setup.master_key import parse_master_key
 from blockstore.daemon.setup.node_directory import NodeDirectory, parse_listen
 from blockstore.daemon.setup.readdressing import parse_node_address, read_moved
 from blockstore.errors import BlockStoreError
@@ -29,6 +30,7 @@ from blockstore.models.tree_acls import effective_xattrs
 from blockstore.models.tree_blocks import decode_bits, encode_bits
 from blockstore.placement.policy import Policy
 from blockstore.placement.target import parse_target
+from blockstore.runtime.data_key import format_slots, parse_slots
 from blockstore.runtime.http.parsing import HttpParser
 from blockstore.s3_client.responses import S3Failure, parse_document, parse_error_response
 from blockstore.schedules.slots import parse_schedule, parse_time
@@ -375,6 +377,8 @@ TEXTS = {
     "duration": FuzzTarget(
         lambda data: parse_duration(_text(data)), [b"30min", b"1h30m", b"1w"], tokens=TEXT
     ),
+    "master-key": FuzzTarget(lambda data: parse_master_key(data, "the key"), [b"0f" * 32 + b"\n"]),
+    "key-slots": FuzzTarget(lambda data: parse_slots(_text(data)), [format_slots(bytes(56)).encode()]),
     "mtime": _mtime(),
     "plan": _plan(),
     "node-file": _node_file(),

@@ -11,6 +11,7 @@ from blockstore.codec.files.control_record import NodeRecord
 from blockstore.control.state.voters import (
     VoterCandidate,
     VoterConfiguration,
+    is_needed_for_quorum,
     next_membership,
     target_voter_count,
 )
@@ -122,3 +123,19 @@ def test_voter_moves_by_promotion_first_and_only_while_all_are_live() -> None:
 def test_silent_voter_is_demoted_before_a_live_one() -> None:
     following = next_membership(members({1, 2, 3, 4, 5}), on_machines("abbcc", silent="b"), NodeId(1))
     assert following == members({1, 2, 4, 5}, {3})
+
+
+def test_retiring_sole_voter_hands_its_vote_over():
+    nodes = [node(1, state="retiring"), node(2)]
+    assert settle(members({1}, {2}), nodes) == members({1, 2})
+    assert settle(members({1, 2}), nodes, leader=2) == members({2}, {1})
+    assert settle(members({1}, {2}), [node(1, state="retiring"), node(2, silent=5.0)]) == members({1}, {2})
+
+
+@pytest.mark.parametrize(
+    ("voters", "live", "is_needed"),
+    [({1}, {1, 2}, True), ({1, 2}, {1, 2}, True), ({1, 2, 3}, {1, 2}, True), ({1, 2, 3}, {1, 2, 3}, False),
+     ({2}, {1, 2}, False), ({1, 2, 3}, {2, 3}, False)],
+)  # fmt: skip
+def test_quorum_needs_a_node(voters, live, is_needed):
+    assert is_needed_for_quorum(1, frozenset(voters), frozenset(live)) == is_needed

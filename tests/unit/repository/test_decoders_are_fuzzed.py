@@ -42,6 +42,7 @@ _FUZZED_ELSEWHERE = {
     "control/state/views.py:_decode": "hands a value to decode_record",
     "consensus/raft_log.py:_scan_segments": "reads files for scan_segment",
     "trees/content/writing.py:decode_inode_location": "passes the bytes to decode_inode",
+    "trees/walking.py:_decode_entries": "passes the bytes to decode_inode",
     "trees/content/writing.py:decode_head": "passes the bytes to decode_bits",
     "client/reads/batch_read.py:unpack_lookup": "counts the entries of a message that is already decoded",
     "daemon/setup/admin_recovery.py:_decode_views": "passes the bytes to the two decode_snapshot functions",
