@@ -56,6 +56,10 @@ class FragmentCipher:
         """Encrypt or decrypt the fragment's bytes at `offset`."""
         return self._create_context(offset).update(data)
 
+    def apply_into(self, offset: int, data: memoryview, into: memoryview) -> memoryview:
+        """Convert into the start of a buffer that has a spare block, and return that part."""
+        return into[: self._create_context(offset).update_into(data, into)]
+
     def apply_in_place(self, offset: int, data: memoryview) -> None:
         """Convert in steps, because a second large buffer costs more in page faults than AES does."""
         context = self._create_context(offset)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import mmap
 
 from blockstore.runtime.interfaces import Buffer
 
@@ -33,3 +34,9 @@ def address_of(buffer: Buffer) -> int:
         return view.buf or 0
     finally:
         ctypes.pythonapi.PyBuffer_Release(ctypes.byref(view))
+
+
+def allocate_aligned(n_bytes: int, offset: int) -> memoryview:
+    """Return more than `n_bytes`, at the position in a page that `offset` has, as direct I/O needs."""
+    memory = bytearray(n_bytes + 2 * mmap.PAGESIZE)
+    return memoryview(memory)[(offset - address_of(memory)) % mmap.PAGESIZE :]

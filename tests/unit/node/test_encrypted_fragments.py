@@ -19,7 +19,8 @@ from blockstore.errors import Corrupt, FragmentSealed, KeyRefused, OffsetMismatc
 from blockstore.node.disk.formatting import read_superblock, record_class, write_superblock
 from blockstore.node.disk.fragment import Fragment
 from blockstore.node.disk.recovery import recover_state, scan_log
-from blockstore.runtime.data_key import DataKey
+from blockstore.runtime.data_key import DataKey, FragmentCipher
+from blockstore.runtime.disk.buffer_address import address_of, allocate_aligned
 from tests.support.disk_keys import MARKER, marked_value
 from tests.support.simulator.disk import PowerLost
 from tests.unit.node.disks import CLUSTER, DISK, SPEC, DiskHarness, chunk, file_of
@@ -108,6 +109,13 @@ def test_piece_checksums_depend_on_the_salt():
     first.verify(span := first.find(0, len(DATA)), stored := pending.writes[1].buffers[0])
     with pytest.raises(Corrupt):
         other.verify(span, stored)
+
+
+@pytest.mark.parametrize("offset", [0, 4_101])
+def test_large_ciphertext_is_aligned_like_its_offset(offset):
+    cipher, data = FragmentCipher(bytes(32)), memoryview(Random(1).randbytes(70_001))
+    stored = cipher.apply_into(offset, data, allocate_aligned(len(data), offset))
+    assert (stored, address_of(stored) % 4_096) == (cipher.apply(offset, data), offset % 4_096)
 
 
 def test_cipher_can_be_interrupted_by_another_use():
