@@ -62,6 +62,7 @@ nav:
       - guides/snapshots.md
       - guides/versioning.md
       - guides/expiry.md
+      - guides/changes.md
       - guides/training.md
       - guides/datasets.md
       - guides/fsspec.md

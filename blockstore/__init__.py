@@ -76,6 +76,7 @@ if TYPE_CHECKING:
         Corrupt,
         DiskFailed,
         ErasureIncomplete,
+        FeedOverflow,
         FirstCopyIncomplete,
         InvalidRequest,
         KeyRefused,
@@ -96,11 +97,13 @@ if TYPE_CHECKING:
     )
     from blockstore.expiry.results import Expired, ExpiryStatus, ExpiryUndone
     from blockstore.expiry.rules import Expiry
+    from blockstore.feeds.iterators import BlockingFeed
     from blockstore.migration.results import MigratedVolume, Migration
     from blockstore.mirroring.results import MirrorStatus, MirrorSync, Peer
     from blockstore.mirroring.sites.results import MirrorCheck, MirroredSite, MirrorFinding, SiteResult
     from blockstore.models.block import RangeChange
     from blockstore.models.bucket import CommonPrefix, ObjectInfo
+    from blockstore.models.feed import FeedChange, Subscription
     from blockstore.models.object_history import (
         Change,
         MissingRestoreResult,
@@ -165,6 +168,10 @@ _EXPORT_MODULES = {
     "UndeleteResult": "blockstore.models.object_history",
     "Sharing": "blockstore.client.cloning",
     "Erasure": "blockstore.admin.erasure",
+    "BlockingFeed": "blockstore.feeds.iterators",
+    "FeedChange": "blockstore.models.feed",
+    "Subscription": "blockstore.models.feed",
+    "FeedOverflow": "blockstore.errors",
     "Remainder": "blockstore.codec.messages",
     "MigratedVolume": "blockstore.migration.results",
     "Migration": "blockstore.migration.results",
@@ -277,6 +284,10 @@ __all__ = [
     "MirroredSite",
     "MissingRestoreResult",
     "Erasure",
+    "BlockingFeed",
+    "FeedChange",
+    "FeedOverflow",
+    "Subscription",
     "Remainder",
     "MigratedVolume",
     "Migration",

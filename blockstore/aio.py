@@ -32,6 +32,7 @@ from blockstore.errors import (
     Corrupt,
     DiskFailed,
     ErasureIncomplete,
+    FeedOverflow,
     InvalidRequest,
     LimitExceeded,
     NoSpace,
@@ -50,11 +51,13 @@ from blockstore.errors import (
 )
 from blockstore.expiry.results import Expired, ExpiryStatus, ExpiryUndone
 from blockstore.expiry.rules import Expiry
+from blockstore.feeds.iterators import Feed
 from blockstore.migration.results import MigratedVolume, Migration
 from blockstore.mirroring.results import MirrorStatus, MirrorSync, Peer
 from blockstore.mirroring.sites.results import MirrorCheck, MirroredSite, MirrorFinding, SiteResult
 from blockstore.models.block import RangeChange
 from blockstore.models.bucket import CommonPrefix, ObjectInfo
+from blockstore.models.feed import FeedChange, Subscription
 from blockstore.models.object_history import (
     Change,
     MissingRestoreResult,
@@ -120,6 +123,10 @@ __all__ = [
     "Restored",
     "Sharing",
     "Erasure",
+    "Feed",
+    "FeedChange",
+    "FeedOverflow",
+    "Subscription",
     "Remainder",
     "MigratedVolume",
     "Migration",

@@ -240,6 +240,8 @@ WireMessage = (
     | NoteBackup | NoteBackupLocks | NoteBackupRun
     | FetchBucketSettings | BucketSettings | SetBucketSetting
     | EraseVolume | ErasureProgress | PlanErasure | ErasurePlan | RecordErasure | InspectDisk | DiskContents
+    | Subscribe | Unsubscribe | ConfirmFeed | RestartFeed | ReadFeed | FeedPage
+    | ListSubscriptions | SubscriptionStates
 )  # fmt: skip
 """The messages sent over RPC connections."""
 

@@ -9,6 +9,12 @@ from functools import update_wrapper
 from typing import Any, Concatenate, Protocol
 
 from blockstore.api.volumes import volume as async_volume
+from blockstore.arguments.boundary import check_methods
+from blockstore.client.timeouts import TimeLimit
+from blockstore.codec.messages import VolumeView
+from blockstore.config import OPERATION_SECONDS
+lazy from blockstore.feeds.iterators import BlockingFeed
+lazy from blockstore.feeds.subscriptions import new_cursor
 
 
 class BlockingWrapper[Async_co](Protocol):
@@ -153,3 +159,34 @@ class BlockingVolumeBase[SnapshotT]:
     role = blocking_method(async_volume.VolumeBase.role)
     demote = blocking_method(async_volume.VolumeBase.demote)
     promote = blocking_method(async_volume.VolumeBase.promote)
+
+
+@check_methods
+class BlockingWatchableVolume[SnapshotT](BlockingVolumeBase[SnapshotT]):
+    """The methods for the changes of a bucket or a file tree."""
+
+    _view: VolumeView
+
+    def _run[T](self, work: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
+        raise NotImplementedError
+
+    @documented_by(async_volume.WatchableVolume.watch)
+    def watch(
+        self,
+        prefix: str = "",
+        *,
+        subscription: str | None = None,
+        existing: bool | None = None,
+        since: int | None = None,
+        confirm: bool = True,
+        catch_up: bool = False,
+        idle_timeout: float | None = None,
+        timeout: TimeLimit = OPERATION_SECONDS,
+    ) -> BlockingFeed:
+        arguments = prefix, subscription, existing, since, confirm, catch_up, idle_timeout, timeout
+        cursor = new_cursor(self._view.kind, *arguments)
+        return BlockingFeed(lambda work: self._run(lambda volume: work(volume._session)), cursor)
+
+    create_subscription = blocking_method(async_volume.WatchableVolume.create_subscription)
+    subscriptions = blocking_method(async_volume.WatchableVolume.subscriptions)
+    delete_subscription = blocking_method(async_volume.WatchableVolume.delete_subscription)

@@ -15,6 +15,9 @@ from blockstore.errors import NotFound, SnapshotHeld, kind_words
 from blockstore.models.bucket import check_snapshot_name
 from blockstore.runtime.loop.await_hints import explain_missing_await
 lazy from blockstore.client.cloning import Sharing, fetch_sharing, flatten
+lazy from blockstore.feeds import subscriptions
+lazy from blockstore.feeds.iterators import Feed
+lazy from blockstore.models.feed import Subscription
 
 
 def ignore_progress(n_done: int) -> None:
@@ -198,3 +201,79 @@ class VolumeBase[SnapshotT]:
         from blockstore.mirroring.volumes import operations
 
         await operations.promote(self._session, force, None, timeout)
+
+
+@check_methods
+class WatchableVolume[SnapshotT](VolumeBase[SnapshotT]):
+    """The methods for the changes of a bucket or a file tree."""
+
+    def watch(
+        self,
+        prefix: str = "",
+        *,
+        subscription: str | None = None,
+        existing: bool | None = None,
+        since: int | None = None,
+        confirm: bool = True,
+        catch_up: bool = False,
+        idle_timeout: float | None = None,
+        timeout: TimeLimit = OPERATION_SECONDS,
+    ) -> Feed:
+        """Iterate over every change as it happens, in order and at least once.
+
+        Asking for the next change confirms the previous one. If a loop ends early, its last change is
+        delivered again. After a crash, so are those of about the last second.
+
+        Args:
+            prefix: Report only the names with this prefix.
+            subscription: The name under which the store keeps the position and the backlog. It is created if
+                necessary. Without one, the watch ends when it is closed or not read for ten minutes.
+            existing: Begin a new subscription by reporting what exists as added. This is the default if the
+                subscription has a name.
+            since: Like `existing`, but report only what has a later sequence number.
+            confirm: If False, only `FeedChange.confirm` confirms a change. Use this for pools and batches.
+            catch_up: Instead of raising `FeedOverflow`, report what was written since as added.
+            idle_timeout: End the iteration after this many seconds without a change.
+            timeout: The time limit in seconds for each request, including retries.
+
+        Raises:
+            FeedOverflow: Changes were lost, because the backlog had to give way.
+            InvalidRequest: The subscription exists with another prefix.
+            ReadOnlyVolume: The volume is a mirror, or its changes now happen in another store.
+        """
+        arguments = prefix, subscription, existing, since, confirm, catch_up, idle_timeout, timeout
+        return Feed(self._session, subscriptions.new_cursor(self._view.kind, *arguments))
+
+    async def create_subscription(
+        self,
+        name: str,
+        prefix: str = "",
+        *,
+        existing: bool = True,
+        consumer: str | None = None,
+        timeout: TimeLimit = OPERATION_SECONDS,
+    ) -> None:
+        """Create a subscription before its consumer starts, or for another credential.
+
+        Args:
+            name: The subscription's name.
+            prefix: Report only the names with this prefix.
+            existing: Begin by reporting what exists as added.
+            consumer: The credential that may read it, even with the role `read`. The default is this one.
+
+        Raises:
+            AlreadyExists: The name is in use.
+        """
+        await subscriptions.create(self._session, name, prefix, existing, consumer or "", timeout)
+
+    async def subscriptions(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> list[Subscription]:
+        """List the subscriptions with their backlogs, sorted by name."""
+        return await subscriptions.fetch_all(self._session, timeout)
+
+    async def delete_subscription(self, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
+        """Delete a subscription and its backlog. A running consumer gets `NotFound`.
+
+        Raises:
+            NotFound: The subscription does not exist.
+        """
+        await subscriptions.delete(self._session, name, timeout)

@@ -31,7 +31,15 @@ import msgspec
 
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.decode_errors import MALFORMED
-from blockstore.codec.messages import Extent, KeyMutation, KeyWrite, Placement, SnapshotRevision, VersionStep
+from blockstore.codec.messages import (
+    Extent,
+    FeedChangeOp,
+    KeyMutation,
+    KeyWrite,
+    Placement,
+    SnapshotRevision,
+    VersionStep,
+)
 from blockstore.errors import Corrupt, UnknownFormat
 from blockstore.ids import ChunkId, DiskId, RequestId
 
@@ -255,7 +263,7 @@ class MirroredVersionsRecord(MirroredChangeRecord, frozen=True, tag=68):
 
 
 class ClockRecord(_Record, frozen=True, tag=65):
-    """The Unix time of the following changes of a versioned bucket. Written from level 6 on."""
+    """The Unix time of the following changes, for versions and subscriptions. Written from level 6 on."""
 
     time: float
 
@@ -397,6 +405,25 @@ class ControlCopyRecord(_Record, frozen=True, tag=30):
     guard: int = 0  # That of `guard/<id>`, from level 6 on.
 
 
+class YieldFeed(_Record, frozen=True, tag=348):
+    """The owner's step that gives up a subscription's backlog. Its tag is from the range of messages."""
+
+    name: str
+    started: int
+
+
+FeedStep = FeedChangeOp | YieldFeed
+
+
+class FeedRecord(_Record, frozen=True, tag=72):
+    """A change of a subscription at the Unix time `time` (`volume/journal/feeds.py`). Level 9."""
+
+    request: RequestId
+    settled: int
+    step: FeedStep
+    time: float
+
+
 class AuditStamp(_Record, frozen=True):
     """Who requested an audited record, and which events it produces (`volume/serving/audit.py`)."""
 
@@ -522,6 +549,7 @@ RequestRecord = (
     | RevisionRecord
     | VersionsRecord
     | MirroredVersionsRecord
+    | FeedRecord
     | AuditedRecord
 )
 """Records that a session requested. Their results are remembered for deduplication."""

@@ -130,6 +130,8 @@ HIDDEN = b"\0"
 
 Only a listing with this prefix shows them. No user-visible name begins with it.
 """
+FEED_KEYS, FEED_KEYS_END = HIDDEN + b"c", HIDDEN + b"d"
+"""The range of the subscriptions' logs (`codec/feed.py`), which only the owner writes."""
 UNDO_LOG, UNDO_LOG_END = HIDDEN + b"e", HIDDEN + b"f"
 """The range of expiry's undo records. They and `VERSION_KEYS` are the only hidden keys that are mirrored."""
 VERSION_KEYS = HIDDEN + b"z"
@@ -881,6 +883,92 @@ class EraseVolume(VolumeRequest[ErasureProgress], frozen=True, tag=330):
     boundary: ChunkId | None = None
 
 
+# --- subscriptions (level 9)
+
+
+class SubscriptionSpec(WireStruct, frozen=True):
+    name: str
+    prefix: bytes = b""
+    consumer: str = ""  # A credential's name. The owner fills in that of the creator.
+    webhook: str = ""  # The name of the webhook that consumes the subscription.
+    settings: bytes = b""  # Opaque to the owner.
+
+
+class SubscriptionState(WireStruct, frozen=True):
+    """A subscription: a listing of the objects with sequences between `since` and `started`, then a log."""
+
+    spec: SubscriptionSpec
+    id: int  # The sequence of its creation.
+    started: int  # The sequence at which its present log began.
+    progressed_at: float  # The Unix time at which the backlog began or last advanced.
+    since: int = 0
+    cursor: bytes | None = None  # The listing is confirmed up to here. None once it is complete.
+    confirmed: int = 0  # The position of the backlog's first entry.
+    end: int = 0  # The position of the next entry.
+    n_bytes: int = 0  # An estimate of the backlog's size.
+    handled: int = 0  # The backlog has no entry up to this sequence.
+    lost_after: int | None = None  # The log has ended, and may lack any change after this sequence.
+
+
+class Subscribe(VolumeRequest[WriteResponse], frozen=True, tag=340):
+    """A request to create a subscription, with a listing unless `since` is None."""
+
+    spec: SubscriptionSpec
+    since: int | None = None
+
+
+class Unsubscribe(VolumeRequest[WriteResponse], frozen=True, tag=341):
+    """A request to delete a subscription. Unless `started` is 0, it must still have that log."""
+
+    name: str
+    started: int = 0
+
+
+class ConfirmFeed(VolumeRequest[WriteResponse], frozen=True, tag=342):
+    """A request to confirm the listing up to `cursor`, or all of it and the entries before `position`."""
+
+    name: str
+    started: int
+    cursor: bytes | None
+    position: int
+    sequence: int  # That of the last confirmed entry.
+
+
+class RestartFeed(VolumeRequest[WriteResponse], frozen=True, tag=343):
+    """A request to replace a log that has ended by a new one, and a listing of what it has missed."""
+
+    name: str
+    started: int
+
+
+class FeedPage(WireStruct, frozen=True, tag=345):
+    subscription: SubscriptionState
+    position: int  # That of the first entry.
+    entries: tuple[bytes, ...] = ()  # Encoded `FeedEntry` values.
+
+
+class ReadFeed(VolumeRequest[FeedPage], frozen=True, tag=344):
+    """A request for the unconfirmed entries from `position`, which waits up to `seconds` for the first.
+
+    If the subscription's log is not `started`, the response has only its state.
+    """
+
+    name: str
+    started: int = 0
+    position: int = 0
+    seconds: float = 0.0
+
+
+class SubscriptionStates(WireStruct, frozen=True, tag=347):
+    subscriptions: tuple[SubscriptionState, ...]
+
+
+class ListSubscriptions(VolumeRequest[SubscriptionStates], frozen=True, tag=346):
+    """A request for all subscriptions of the volume."""
+
+
+FeedChangeOp = Subscribe | Unsubscribe | ConfirmFeed | RestartFeed
+
 VolumeOp = (
     Put
     | AcceptLoss
@@ -925,5 +1013,8 @@ VolumeOp = (
     | ReleaseChunks
     | ReviewAnchors
     | EraseVolume
+    | FeedChangeOp
+    | ReadFeed
+    | ListSubscriptions
 )
 """The requests that an owner handles."""

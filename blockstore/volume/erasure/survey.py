@@ -12,9 +12,11 @@ from itertools import pairwise
 from typing import Final
 
 from blockstore.codec.files.run_file import StoredVersion, decode_version
-from blockstore.codec.messages import HIDDEN, VERSION_KEYS, Remainder, SnapshotRecord
+from blockstore.codec.messages import FEED_KEYS, HIDDEN, VERSION_KEYS, Remainder, SnapshotRecord
 from blockstore.codec.versions import object_key
 from blockstore.models import block, tree
+from blockstore.volume.erasure.backlogs import BacklogSurvey
+from blockstore.volume.journal.feeds import Feeds
 from blockstore.volume.lsm.sorted_run import KeyState
 from blockstore.volume.lsm.versioned_map import are_identical
 
@@ -27,7 +29,7 @@ _CONTENT_KEYS = {block.KIND: (block.SPAN_PREFIX,), tree.KIND: (b"d", *_INODE_KEY
 
 
 class KeeperSurvey:
-    def __init__(self, kind: str, at: int, retained: Sequence[int]) -> None:
+    def __init__(self, kind: str, at: int, retained: Sequence[int], feeds: Feeds | None = None) -> None:
         """Begin a survey of the state at sequence `at`. The `retained` sequences must be ascending."""
         self.keepers: set[int] = set()
         """The retained sequences that show something which the surveyed state no longer has."""
@@ -35,6 +37,7 @@ class KeeperSurvey:
         """The inode numbers of a tree's unlinked files."""
         self.unreferenced: set[int] = set()
         """The DATA IDs of a tree's spans that belong to no file. It is final only after the last key."""
+        self.backlogs = BacklogSurvey(feeds, at)
         self._kind, self._at, self._retained = kind, at, retained
         self._versioned: list[bytes] = []
         self._last_versioned, self._n_versioned = b"", 0
@@ -43,6 +46,9 @@ class KeeperSurvey:
         """Add the next keys in ascending order."""
         prefixes, is_tree = _CONTENT_KEYS.get(self._kind, (b"",)), self._kind == tree.KIND
         for key, (newest, older) in states:
+            if newest is not None and key.startswith(FEED_KEYS):
+                self.backlogs.add(key, newest)
+                continue
             if newest is None or not key.startswith(prefixes):
                 continue
             if not (older or is_tree or key.startswith(HIDDEN)):

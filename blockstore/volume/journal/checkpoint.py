@@ -31,7 +31,7 @@ from blockstore.codec.files.run_file import (
     RunIndex,
     RunInfo,
 )
-from blockstore.codec.messages import VERSIONING_SETTING, Extent, Placement
+from blockstore.codec.messages import FEED_KEYS, VERSIONING_SETTING, Extent, Placement
 from blockstore.codec.versions import VersioningSetting, encode_versioning
 from blockstore.ids import ChunkId, DiskId, VolumeId
 from blockstore.runtime.loop.slices import Sliced
@@ -106,6 +106,15 @@ def _take_entries(entries: Iterator[RunEntry], n_entries: int) -> list[RunEntry]
         if n_bytes >= ENTRY_BYTES_PER_STEP:
             break
     return batch
+
+
+def omit_dead_entries[T: tuple[bytes, *tuple[object, ...]]](state: VolumeState, items: list[T]) -> list[T]:
+    """Return the items, which begin with keys, without the log entries that no subscription needs.
+
+    A clone has inherited such entries even if it has never had a subscription.
+    """
+    feeds = state.feeds
+    return [item for item in items if not item[0].startswith(FEED_KEYS) or (feeds and feeds.needs(item[0]))]
 
 
 def open_written_run(

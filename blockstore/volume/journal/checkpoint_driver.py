@@ -15,7 +15,7 @@ import trio
 
 from blockstore.chunk.client import DataWriter
 from blockstore.codec.files.run_file import Anchor, CheckpointRoot, RunInfo, encode_root
-from blockstore.codec.messages import Extent, Placement
+from blockstore.codec.messages import FEED_KEYS_END, Extent, Placement
 from blockstore.errors import Busy
 from blockstore.ids import ChunkId, DiskId, KiB, MiB
 from blockstore.placement.policy import Policy
@@ -31,6 +31,7 @@ from blockstore.volume.journal.checkpoint import (
     can_be_clone_base,
     encode_clone_head,
     journal_from,
+    omit_dead_entries,
     open_written_run,
 )
 from blockstore.volume.journal.owner_context import OwnerContext
@@ -393,7 +394,7 @@ class Checkpointer:
         merge = RunMerge(len(inputs), partial(may_have_key, older))
         sources = [_MergeInput(run) for run in inputs]
         output = ExtentWriter(writer, state, world)
-        n_read = 0
+        n_read, n_omitted, n_dead = 0, 0, state.feeds.n_dead if state.feeds else 0
         while not merge.is_done:
             began = world.clock.now()
             while (source := merge.needs()) is not None:
@@ -403,12 +404,17 @@ class Checkpointer:
                     merge.push(source, entries)
                 else:
                     merge.end(source)
-            blocks = builder.add(merge.take())
+            entries = merge.take()
+            if entries and entries[0][0] < FEED_KEYS_END:
+                n_omitted += len(entries) - len(entries := omit_dead_entries(state, entries))
+            blocks = builder.add(entries)
             if pace is not None and not await pace(len(blocks)):
                 return None
             await output.add(blocks)
             self._merging, self.merged_at = (n_read, n_keys), world.clock.now()
             await self._throttle(began, MERGE_PAUSE_RATIO * (1 - len(self._core.runs) / RUNS_MAX))
+        if state.feeds is not None:
+            state.feeds.n_dead = max(0, state.feeds.n_dead - (n_omitted if older else n_dead))
         if not builder.n_keys:
             return MergedRun(inputs, None)
         rest, index = builder.end()

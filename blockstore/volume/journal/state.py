@@ -31,6 +31,7 @@ from blockstore.codec.files.journal_record import (
     DeleteRecord,
     EpochRecord,
     ExactRestoreRecord,
+    FeedRecord,
     FlattenedRecord,
     HiddenKeyDroppedRecord,
     JoinRecord,
@@ -85,7 +86,9 @@ from blockstore.codec.messages import (
     Granted,
     KeyMutation,
     Ok,
+    RestartFeed,
     SnapshotNote,
+    Subscribe,
     WriteResponse,
     condition_keys,
 )
@@ -104,6 +107,7 @@ from blockstore.errors import (
     SnapshotHeld,
     StaleEpoch,
     no_object,
+    read_only_volume,
 )
 from blockstore.ids import ChunkId, RequestId, VolumeId
 from blockstore.runtime.cycles import weak_callback
@@ -129,12 +133,15 @@ from blockstore.volume.lsm.versioned_map import (
 from blockstore.volume.versions.changes import (
     KeyUpdate,
     check_names,
+    find_visible,
     plan_steps,
     plan_write,
     setting_for_restore,
     stamp_of,
 )
 from blockstore.volume.versions.locks import check_not_deleting, next_setting, protect_mirrored
+lazy from blockstore.codec.feed import decode_stored_feeds, encode_feed
+lazy from blockstore.volume.journal.feeds import Feeds
 
 ANCHORS_MAX = 1_000
 """Limit for dependent clones, because every checkpoint head lists their anchors."""
@@ -145,6 +152,7 @@ _CLOCK = (
 )
 _OBJECT_CLOCK = "object-clock"  # The same for the last `ObjectClockRecord`.
 _ERASURE = "erasure"  # The same for the boundary of an erasure, while no key has changed since its survey.
+_FEEDS = "feeds"  # The same for the subscriptions.
 _AUDITED = frozenset(AUDITED_TYPES.values())
 
 
@@ -194,6 +202,7 @@ class VolumeState:
         self.role = RoleState()
         self.marks: StoredMarks | None = None
         self.erasure_mark: ErasureMark | None = None
+        self.feeds: Feeds | None = None
         self.overridden_bytes = 0
         """An estimate of the live bytes that merging a device's spans would free. It is not stored."""
         self.hidden_bytes = 0
@@ -371,6 +380,8 @@ class VolumeState:
             return self._change_versions(record, sequence)
         if isinstance(record, SettingRecord):
             return self._change_setting(record)
+        if isinstance(record, FeedRecord):
+            return self._change_feed(record, sequence)
         if isinstance(record, RoleRecord):
             return self._change_role(record, sequence)
         if isinstance(record, SnapshotAliasRecord):
@@ -401,7 +412,13 @@ class VolumeState:
             check_quota(self.quota, self.map, sizes, self.versioning)
 
     def _store(
-        self, key: bytes, version: StoredVersion, *, is_restore: bool = False, source: bytes = b""
+        self,
+        key: bytes,
+        version: StoredVersion,
+        *,
+        is_restore: bool = False,
+        source: bytes = b"",
+        keeps_content: bool = False,
     ) -> None:
         """Store the outcome of an ordinary change, whose references the caller has added.
 
@@ -410,10 +427,12 @@ class VolumeState:
         if self.object_clock and (source or self.map.state_of(key)[0] is not None):
             version = self._date(key, version, source, is_restore=is_restore)
         if self.versioning is None or key < FIRST_VISIBLE_KEY:
+            if self.feeds is not None and key >= FIRST_VISIBLE_KEY:
+                self.feeds.log_object(self.map, key, version, self.clock, keeps_content=keeps_content)
             self._free_versions(self.map.put(key, version, self.newest_seen))
         else:
             setting = setting_for_restore(self.versioning, self.map, key) if is_restore else self.versioning
-            self._update(plan_write(setting, self.map, key, version, self.clock))
+            self._update(plan_write(setting, self.map, key, version, self.clock), keeps_content=keeps_content)
 
     def _date(self, key: bytes, version: StoredVersion, source: bytes, *, is_restore: bool) -> StoredVersion:
         """Apply the rule for objects' times."""
@@ -425,8 +444,11 @@ class VolumeState:
             return date_revival(version)
         return version
 
-    def _update(self, updates: Sequence[KeyUpdate]) -> None:
+    def _update(self, updates: Sequence[KeyUpdate], *, keeps_content: bool = False) -> None:
         """Apply the updates of a versioned bucket."""
+        if self.feeds is not None:
+            for key, version in find_visible(updates):
+                self.feeds.log_object(self.map, key, version, self.clock, keeps_content=keeps_content)
         for update in updates:
             if update.is_moved:  # A sweep or flattening may have passed the new key already.
                 self._add_references(update.key, update.version)
@@ -524,7 +546,10 @@ class VolumeState:
             self._add_references(key, version, is_new=not mutation.source)
         for mutation, (key, version) in zip(record.mutations, versions, strict=True):
             source = mutation.source if mutation.meta is None else b""
-            self._store(key, version, is_restore=bool(mutation.at), source=source)
+            keeps_content = mutation.source == key and not mutation.at
+            self._store(
+                key, version, is_restore=bool(mutation.at), source=source, keeps_content=keeps_content
+            )
         return WriteResponse(sequence, self._versioning_state)
 
     def _outcome(
@@ -723,6 +748,13 @@ class VolumeState:
         self._note_settings()
         return _OK
 
+    def _change_feed(self, record: FeedRecord, sequence: int) -> WriteResponse:
+        if self.role.published and isinstance(record.step, Subscribe | RestartFeed):
+            raise read_only_volume(self.role.role, is_migration=self.role.is_migration)
+        self.feeds = self.feeds or Feeds()
+        self.feeds.apply(self.map, record.step, sequence, record.time)
+        return WriteResponse(sequence)
+
     def _note_settings(self) -> None:
         value = self.settings.get(QUOTA_SETTING)
         self.quota = None if value is None or self.role.published else decode_quota(value)
@@ -829,6 +861,8 @@ class VolumeState:
         for mutation in record.mutations:
             self.chunks.mark_claimed(mutation.extents)
         check_transfer(self.role, record.until)
+        if self.feeds is not None:
+            self.feeds.end_logs()
         versions: list[tuple[bytes, StoredVersion]] = []
         stamps, written = self._find_stamps(record), set[tuple[Extent, ...]]()
         for mutation, source_sequence, stamp in zip(record.mutations, record.sequences, stamps, strict=True):
@@ -901,6 +935,7 @@ class VolumeState:
             run.forget()
         self.map = VersionedMap(cache=self.map.cache)
         self.snapshots.clear()
+        self.feeds = None
         self.chunks.free_all()
         self._note_snapshots()
         return had_any
@@ -947,6 +982,8 @@ class VolumeState:
         clock = {name: time.hex().encode() for name, time in times.items() if time}
         if (boundary := self.find_erasure_boundary()) is not None:
             clock[_ERASURE] = b"%d %d %d" % (self.sequence, boundary.epoch, boundary.number)
+        if self.feeds is not None and (self.feeds.by_name or self.feeds.n_dead):
+            clock[_FEEDS] = encode_feed(self.feeds.to_stored())
         return CheckpointManifest(
             self.sequence,
             journal_chunk,
@@ -979,6 +1016,8 @@ class VolumeState:
         sequence, epoch, number = map(int, settings.pop(_ERASURE, b"-1 0 0").split())
         if sequence == head.sequence:  # An older release copies the entry into later checkpoints.
             self.erasure_mark = ErasureMark(ChunkId(self.volume, epoch, number), self.changed)
+        if _FEEDS in settings:
+            self.feeds = Feeds(decode_stored_feeds(settings.pop(_FEEDS)))
         self.settings, self.marks = settings, head.marks
         self._note_settings()
         self.sessions.load(head.sessions)
@@ -1002,6 +1041,7 @@ _KeylessRecord = (
     | ClockRecord
     | ControlCopyRecord
     | EpochRecord
+    | FeedRecord
     | FlattenedRecord
     | MarkRecord
     | ObjectClockRecord

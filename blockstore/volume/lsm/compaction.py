@@ -6,7 +6,8 @@ tier, each tier has fewer than `RUNS_PER_SIZE` runs, and most merged data is rec
 compacted further, which benefits reads after a bulk load.
 
 A merge always takes the newest runs, so no other run overrides its result. Deleted keys are omitted only if
-no older run has them. Nothing else is dropped: `VersionedMap.purge` removes unreachable versions as an
+no older run has them. The driver also omits the dead entries of subscriptions. Nothing else is dropped:
+ `VersionedMap.purge` removes unreachable versions as an
 ordinary change, so that their bytes are freed exactly once.
 
 After a crash before the next checkpoint, the merged run is garbage and its inputs remain valid. After the

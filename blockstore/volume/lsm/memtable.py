@@ -80,6 +80,22 @@ class SortedKeys:
         elif index == len(part):
             self._lasts[at] = part[-1]
 
+    def remove_range(self, start: bytes, end: bytes) -> list[bytes]:
+        """Remove and return the keys in [start, end)."""
+        parts, lasts, removed = self._parts, self._lasts, list[bytes]()
+        at = bisect_left(lasts, start)
+        while at < len(parts) and parts[at][0] < end:
+            part = parts[at]
+            first, last = bisect_left(part, start), bisect_left(part, end)
+            removed += part[first:last]
+            del part[first:last]
+            if part:
+                lasts[at] = part[-1]
+                at += 1
+            else:
+                del parts[at], lasts[at]
+        return removed
+
     def parts_from(self, key: bytes) -> Iterator[list[bytes]]:
         """Yield sorted lists of the keys from `key` on. The set must not change during the iteration."""
         at = bisect_left(self._lasts, key)
@@ -125,6 +141,12 @@ class Memtable:
         if (previous := self.states.pop(key, None)) is not None:
             self.size -= KEY_BYTES + len(key) + state_bytes(previous)
             self._order.remove(key)
+
+    def drop_range(self, start: bytes, end: bytes) -> int:
+        """Remove the keys in [start, end) without leaving tombstones, and return their number."""
+        keys = self._order.remove_range(start, end)
+        self.size -= sum(KEY_BYTES + len(key) + state_bytes(self.states.pop(key)) for key in keys)
+        return len(keys)
 
     def entries_from(self, start: bytes) -> Iterator[RunEntry]:
         """Yield the entries from `start` in key order. The memtable must not change during the iteration."""

@@ -539,6 +539,12 @@ class VersionedMap:
         self._set(key, (encode_version(version), ()))
         self.usage.on_change(key, None, version.size)
 
+    def drop_recent(self, start: bytes, end: bytes) -> int:
+        """Remove the memtable's keys in [start, end), which must never be read again. Return their number."""
+        n_keys = self._recent.drop_range(start, end)
+        self._report_usage()
+        return n_keys
+
     def count_some(self, n_keys: int) -> bool:
         """Add up to `n_keys` uncounted keys to the usage, and return True if more remain.
 

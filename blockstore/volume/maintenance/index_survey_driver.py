@@ -22,6 +22,7 @@ from blockstore.ids import ChunkId
 from blockstore.placement.reclaim_timers import TIMERS
 from blockstore.volume.chunks.victims import GAIN_SHARE_MIN
 from blockstore.volume.journal.block_fetcher import with_blocks
+from blockstore.volume.journal.checkpoint import omit_dead_entries
 from blockstore.volume.journal.checkpoint_driver import Checkpointer
 from blockstore.volume.journal.owner_context import OwnerContext
 from blockstore.volume.maintenance.packing_driver import KEYS_PER_REQUEST
@@ -63,6 +64,7 @@ class IndexReclaimer:
 
     def _find_basis(self) -> tuple[int, int, int]:
         n_keys = self._checkpointer.n_written_keys + self._state.map.n_changed
+        n_keys += self._state.feeds.n_dead if self._state.feeds else 0
         return n_keys, self._context.core.journal.written_records, self._state.changed
 
     def _has_changed(self) -> bool:
@@ -107,7 +109,7 @@ class IndexReclaimer:
         while True:
             scan = partial(state.map.states_from, start, KEYS_PER_REQUEST)
             states, start = await with_blocks(services.reader, services.clock, state.map.cache, scan)
-            survey.add(states)
+            survey.add(omit_dead_entries(state, states))
             self.surveyed_at = services.clock.now()
             if not start:
                 break

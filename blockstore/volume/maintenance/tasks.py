@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from itertools import takewhile
+from typing import Protocol
 
 import trio
 
@@ -93,6 +94,17 @@ DELETE_SECONDS = 10.0
 """Deadline for one fragment deletion. No client waits for it."""
 PURGE_KEYS = 2_000
 """Keys purged between two yields to the event loop (about 5 ms)."""
+DEAD_ENTRIES_MIN = 1_000
+"""Fewer dead entries of subscriptions are left to ordinary merges."""
+
+
+class Backlogs(Protocol):
+    """The subscriptions' backlogs, which are the last thing that reclaiming takes."""
+
+    @property
+    def may_yield(self) -> bool: ...
+
+    async def yield_largest(self) -> None: ...
 
 
 class VolumeMaintenance:
@@ -117,6 +129,7 @@ class VolumeMaintenance:
         self.packers = [packer]
         """All packers except that of flattening."""
         self.spans = spans
+        self.backlogs: Backlogs | None = None
         self.index = IndexReclaimer(tenure, checkpointer)
         self.repeats, self.anchors = RepeatSurveyor(tenure, census), AnchorReviewer(tenure)
         self.foreign = ForeignChunkReleaser(tenure, checkpointer, census, spans)
@@ -140,11 +153,17 @@ class VolumeMaintenance:
     @property
     def may_hide_garbage(self) -> bool:
         """Whether `find_garbage` could show that more is dead than the chunk table says."""
+        return self._may_survey or (self.backlogs is not None and self.backlogs.may_yield)
+
+    @property
+    def _may_survey(self) -> bool:
         may_purge = self._state.history_to_purge and self._state.map.n_changed < CHANGED_KEYS_MAX
         return may_purge or any(surveyor.may_hide_garbage for surveyor in self._surveyors)
 
     async def find_garbage(self) -> None:
         """Purge the versions of deleted snapshots, and bring the surveys up to date."""
+        if self.backlogs is not None and not self._may_survey:
+            await self.backlogs.yield_largest()
         if self._state.history_to_purge:
             await self._purge()
         for surveyor in self._surveyors:
@@ -330,7 +349,15 @@ class VolumeMaintenance:
                 await trio.sleep(CHECKPOINT_RETRY_SECONDS)
 
     def _is_full_merge_due(self) -> bool:
-        return self._state.map.needs_full_merge and not (self._journal.is_full or self._services.is_read_only)
+        is_useful = self._state.map.needs_full_merge or self._has_dead_entries()
+        return is_useful and not (self._journal.is_full or self._services.is_read_only)
+
+    def _has_dead_entries(self) -> bool:
+        """Return True if dead entries are a third of the runs, or a team may need their space."""
+        if self._state.feeds is None or (n_dead := self._state.feeds.n_dead) < DEAD_ENTRIES_MIN:
+            return False
+        n_keys = sum(run.info.n_keys for run in self._state.map.runs)
+        return n_keys > 0 and (3 * n_dead > n_keys or bool(self._services.reached_limits))
 
     async def checkpoint(self) -> None:
         """Write a checkpoint now and truncate the journal before it."""

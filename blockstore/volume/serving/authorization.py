@@ -25,6 +25,7 @@ from blockstore.codec.messages import (
     ChangeRole,
     ChangeVersions,
     EraseVolume,
+    FeedChangeOp,
     ReleaseChunks,
     ReviewAnchors,
     ReviseSnapshots,
@@ -92,7 +93,9 @@ class VolumeAuthorizer:
         is_snapshot = isinstance(op, SnapshotCreate | SnapshotDelete) and is_mirroring_snapshot(op.name)
         if is_snapshot and peer.role == "mirror":
             return
-        if isinstance(op, SnapshotHold) and not op.held:
+        if isinstance(op, FeedChangeOp):  # `subscriptions.py` checks the rest.
+            check_role(peer, op_name, (*EDITORS, "read"))
+        elif isinstance(op, SnapshotHold) and not op.held:
             check_role(peer, f"releasing a hold ({op_name})", WRITERS)
         elif isinstance(op, SnapshotImport):  # Its time decides what a restore by time brings back.
             check_role(peer, op_name, WRITERS)

@@ -180,6 +180,7 @@ class VolumeEraser:
         obstacles = (
             *describe_snapshots(state.snapshots, survey.keepers | remover.keepers),
             *survey.describe_versions(),
+            *survey.backlogs.describe(),
             *describe_files(orphans, unreferenced),
             *sorted(remover.obstacles, key=lambda each: each.kind),
         )
@@ -192,7 +193,7 @@ class VolumeEraser:
         reader = state.views.new_reader(self._context.record.epoch)
         at = state.open_view(math.inf, reader)
         try:
-            survey = KeeperSurvey(self._context.record.kind, at, state.retained_sequences())
+            survey = KeeperSurvey(self._context.record.kind, at, state.retained_sequences(), state.feeds)
             async for states in self._index.walk(b""):
                 survey.add(states)
             if not state.retains(at):

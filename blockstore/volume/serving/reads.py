@@ -22,13 +22,16 @@ from blockstore.codec.messages import (
     KeyHistory,
     ListChanges,
     ListKeys,
+    ListSubscriptions,
     ListVersions,
     Lookup,
     LookupMany,
     Ok,
+    ReadFeed,
     SettingValue,
     SnapshotList,
     SnapshotRecords,
+    SubscriptionStates,
     VolumeInfo,
     VolumeStatsResponse,
     Watch,
@@ -68,6 +71,8 @@ ReadOp = (
     | FetchRole
     | ListVersions
     | FindVersions
+    | ReadFeed
+    | ListSubscriptions
 )
 
 
@@ -82,6 +87,7 @@ class ReadHandler:
         usage: UsageService,
         repair: RepairDriver,
         collect_stats: Callable[[], dict[str, int | float | str]],
+        read_feed: Callable[[IncomingCall, ReadFeed], None],
     ) -> None:
         self.stop_error: NotOwner | None = None
         """Set when the owner stops. Reads that were waiting for a block then fail with it."""
@@ -89,6 +95,7 @@ class ReadHandler:
         self._core, self._state = context.core, context.state
         self._lease, self._blocks, self._lookups, self._watches = lease, blocks, lookups, watches
         self._usage, self._repair, self._collect_stats = usage, repair, collect_stats
+        self._read_feed = read_feed
 
     def read(self, call: IncomingCall, op: ReadOp, held: HeldBlocks) -> None:
         """Respond to a read, fetching missing index blocks first if necessary."""
@@ -141,6 +148,11 @@ class ReadHandler:
                 self._watches.take(call, op, self._core)
             case AwaitCaches():
                 self._watches.await_caches(call, op, self._state)
+            case ReadFeed():
+                self._read_feed(call, op)
+            case ListSubscriptions():
+                feeds = self._state.feeds
+                call.respond(SubscriptionStates(() if feeds is None else tuple(feeds.by_name.values())))
             case ExplainChunks():
                 call.respond(self._repair.explain(op.chunks))
             case FetchSetting():

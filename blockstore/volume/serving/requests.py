@@ -37,6 +37,7 @@ from blockstore.codec.files.journal_record import (
 from blockstore.codec.messages import (
     ANY,
     CONFIRMED_HOLD,
+    FEED_KEYS,
     FIRST_VISIBLE_KEY,
     HIDDEN,
     NO_HOLD,
@@ -273,8 +274,8 @@ def check_key(key: bytes) -> None:
     """Raise `InvalidRequest` if the key is empty, too long or reserved for the owner."""
     if not 0 < len(key) <= KEY_BYTES_MAX:
         raise InvalidRequest(f"An index key must be 1 to {KEY_BYTES_MAX} bytes long, not {len(key)}.")
-    if key.startswith(SEGMENTS):
-        raise InvalidRequest("Invalid request from the client: the key is reserved for segments.")
+    if key.startswith((SEGMENTS, FEED_KEYS)):
+        raise InvalidRequest("Invalid request from the client: the key is reserved for segments or logs.")
     if key < FIRST_VISIBLE_KEY and key >= VERSION_KEYS:
         raise InvalidRequest("Invalid request from the client: the key is reserved for object versions.")
 

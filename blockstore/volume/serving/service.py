@@ -31,14 +31,17 @@ from blockstore.codec.messages import (
     ChangeSetting,
     EraseVolume,
     ExplainChunks,
+    FeedChangeOp,
     FetchMarks,
     FetchRole,
     FetchSetting,
     Grant,
     HoldChanges,
+    ListSubscriptions,
     Lookup,
     LookupMany,
     Ok,
+    ReadFeed,
     ReleaseChunks,
     RetireNames,
     ReviewAnchors,
@@ -117,6 +120,7 @@ from blockstore.volume.serving.version_stamps import VersionStamper
 from blockstore.volume.serving.watch_driver import WatchDriver
 lazy from blockstore.volume.erasure.disk_cleaner import DiskCleaner
 lazy from blockstore.volume.serving.eraser import ErasureParts, VolumeEraser
+lazy from blockstore.volume.serving.subscriptions import SubscriptionHandler
 
 QUIET_SECONDS = 0.05
 """Background work stops pausing this long after the last call.
@@ -129,7 +133,10 @@ POSITION_FREE_OPS = (Lookup, LookupMany)
 All others wait while the control plane does not know the journal chunk, because the next owner may reuse the
 same sequences.
 """
-PASSIVE_OPS = (Watch, VolumeInfo, ExplainChunks, FetchSetting, FetchMarks, FetchRole, ReviewAnchors)
+PASSIVE_OPS = (
+    Watch, VolumeInfo, ExplainChunks, FetchSetting, FetchMarks, FetchRole, ReviewAnchors, ReadFeed,
+    ListSubscriptions,
+)  # fmt: skip
 """Requests that create no work and fill no cache, so that they neither wake a volume nor keep it awake."""
 CLOSE_POLL_SECONDS_MIN, CLOSE_POLL_SECONDS_MAX = 0.005, 0.5
 
@@ -248,6 +255,8 @@ class VolumeService:
         )
         self._nursery: trio.Nursery | None = None
         self._eraser: VolumeEraser | None = None
+        self._feeds: SubscriptionHandler | None = None
+        self._feed_nursery: trio.Nursery | None = None
         compactor = CloneCompactor(
             context, self.maintenance, self._reclaimer, weak_callback(self._new_paced_packer)
         )
@@ -259,7 +268,7 @@ class VolumeService:
         )
         self._reads = ReadHandler(
             context, lease, self._blocks, self.lookups, self._watches, self._usage, self.repair,
-            weak_callback(self.stats),
+            weak_callback(self.stats), lambda call, op: this._require_feeds().read(call, op),
         )  # fmt: skip
         self.schedule = SnapshotScheduler(context, self._records.submit, self._auditor.expire_snapshot)
         self._has_seals = any(chunk in taken.to_seal for chunk, _ in self.state.chunks.open_chunks())
@@ -284,6 +293,9 @@ class VolumeService:
             nursery.start_soon(self._blocks.run)
             nursery.start_soon(self._write_pauses.run)
             nursery.start_soon(self._watches.run)
+            self._feed_nursery = nursery
+            if self.state.feeds is not None or self._feeds is not None:
+                nursery.start_soon(self._require_feeds(starts=False).run)
             self._auditor.attach(nursery)
             self._lock_clock.nursery = nursery
             self._on_phase(self, self.activity.phase)
@@ -312,6 +324,22 @@ class VolumeService:
             task_status.started()
             await self.repair.take_first_inventory()
 
+    def _require_feeds(self, *, starts: bool = True) -> SubscriptionHandler:
+        """Return the driver of the subscriptions. Most volumes never need one."""
+        if self._feeds is None:
+            this: VolumeService = weakref.proxy(self)
+            self._feeds = self.maintenance.backlogs = SubscriptionHandler(
+                self._context, self.journal, self._records,
+                lambda call, op: this._reads.read(call, op, {}), weak_callback(self._note_use),
+            )  # fmt: skip
+            if starts and accepts_tasks(self._feed_nursery):
+                self._feed_nursery.start_soon(self._feeds.run)
+        return self._feeds
+
+    def _note_use(self) -> None:
+        self.used_at = self._services.clock.now()
+        self.activity.wake()
+
     # --- reclaiming
 
     def _offer_reclaiming(self, nursery: trio.Nursery) -> None:
@@ -331,8 +359,7 @@ class VolumeService:
     def start_awake(self, task: Callable[[], Awaitable[None]]) -> None:
         """Wake the volume and start a task, unless the owner is stopping."""
         if accepts_tasks(self._nursery):
-            self.used_at = self._services.clock.now()
-            self.activity.wake()
+            self._note_use()
             self._nursery.start_soon(task)
 
     async def seal_chunks(self, chunks: list[ChunkId]) -> None:
@@ -359,7 +386,7 @@ class VolumeService:
     @property
     def is_watched(self) -> bool:
         """Whether a watch is waiting, which is possible in every phase."""
-        return self._watches.has_calls
+        return self._watches.has_calls or (self._feeds is not None and self._feeds.has_calls)
 
     def has_work(self) -> bool:
         """Return True if a polling task is working, or will have work even if nothing else happens."""
@@ -428,11 +455,11 @@ class VolumeService:
             on_result(error)
         for on_result in (*self._auditor.abandon_all(), *self._guard.abandon_all()):
             on_result(error)
-        self._nursery = self._lock_clock.nursery = None
+        self._nursery = self._lock_clock.nursery = self._feed_nursery = None
         self._services.space.remove(self.record.volume, self._reclaimer, error)
         for on_fetched in self._blocks.abandon_all():
             on_fetched(error)
-        for call in self._watches.abandon_all():
+        for call in (*self._watches.abandon_all(), *(self._feeds.abandon_all() if self._feeds else ())):
             call.fail(error)
         self.memory.release()
 
@@ -535,6 +562,9 @@ class VolumeService:
             call.respond(Ok())
         elif isinstance(op, EraseVolume):
             self._erase(call, op)
+        elif isinstance(op, FeedChangeOp):
+            self.maintenance.check_journal_space()
+            self._require_feeds().change(call, message, op)
         else:
             assert_never(op)
 
@@ -608,7 +638,9 @@ class VolumeService:
         ):
             self.journal.core.add(ObjectClockRecord(float(wall)), None, None)
             self.journal.wake()
-        if self.core.may_be_versioned or changes_versioning(record):
+        if self._feeds is not None:
+            self._feeds.yield_if_full()
+        if self.core.may_be_versioned or changes_versioning(record) or (self._feeds and self._feeds.may_log):
             self._versions.journal_time(wall)
             if not self._versions.has_own_ids and self.core.may_be_versioned:
                 self._versions.skip_used_ids()

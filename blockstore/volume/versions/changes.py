@@ -8,7 +8,7 @@ bucket, which cannot be locked. Only `plan_steps` therefore checks locks.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -52,6 +52,15 @@ def check_names(keys: Collection[bytes]) -> None:
     """Refuse a name with NUL, whose hidden keys would sort among those of another name."""
     if any(key.find(b"\0") > 0 for key in keys):
         raise InvalidRequest("The name of an object in a versioned bucket must not contain NUL.")
+
+
+def find_visible(updates: Sequence[KeyUpdate]) -> Iterator[tuple[bytes, StoredVersion]]:
+    """Yield the updates of visible keys. A tombstone gets the stamp of the marker that takes its place."""
+    stamps = {update.key: update.version.stamp for update in updates}
+    for key, version, *_ in updates:
+        if key >= FIRST_VISIBLE_KEY:
+            is_removed = version.meta is None
+            yield key, replace(version, stamp=stamps.get(marker_slot(key), b"")) if is_removed else version
 
 
 def stamp_of(version: StoredVersion) -> Stamp:

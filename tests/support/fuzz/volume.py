@@ -11,7 +11,7 @@ from unittest.mock import patch
 import msgspec
 
 from blockstore.client.reads.snapshot_index import SnapshotIndex, SnapshotIndexBuilder
-from blockstore.codec import messages
+from blockstore.codec import feed, messages
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.files import control_record, journal_record, long_arrays, recovery_report, run_file
 from blockstore.codec.files.chunk_set import ChunkSet
@@ -216,6 +216,10 @@ def _map_file() -> FuzzTarget:
     return FuzzTarget(decode, corpus, reseal)
 
 
+def _encoded(decode, kind):
+    return FuzzTarget(decode, [feed.encode_feed(each) for each in values_of(kind, corpus_rng("feed"), 4)])
+
+
 VOLUME = {
     "journal": _journal(),
     "run": _run(),
@@ -229,4 +233,6 @@ VOLUME = {
     "control-command": _control_command(),
     "control-snapshot": _control_snapshot(),
     "findings": _findings(),
+    "feed-entry": _encoded(feed.decode_feed_entry, feed.FeedEntry),
+    "feeds": _encoded(feed.decode_stored_feeds, feed.StoredFeeds),
 }

@@ -6,6 +6,7 @@ its roles are chosen.
 
 from __future__ import annotations
 
+import itertools
 import types
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -33,6 +34,7 @@ EVERYBODY = """
     FetchExpiry FetchMirrors FetchRole FetchSite FetchMirrorSettings
     FetchUsage CheckQuota FetchSetting FetchMarks FetchRetention
     Watch AwaitCaches FetchBucketSettings ListArchives ListVersions FindVersions
+    Subscribe Unsubscribe ConfirmFeed RestartFeed ReadFeed ListSubscriptions
 """
 CLIENTS = "FetchAccessKey FetchAdmission FetchAuditTrail FetchDeleteLogging PreviewPolicy ReportUse"
 EDITORS = "CreateVolume FlattenVolume SetBucketSetting"
@@ -63,7 +65,7 @@ NODES = """
     CompareFragments FetchDiskDependents ProbeNode FetchNodeDependents
 """
 RESPONSES = """
-    Diagnosis VersionPage ChunkNeeds ErasureProgress ErasurePlan DiskContents
+    Diagnosis VersionPage ChunkNeeds ErasureProgress ErasurePlan DiskContents FeedPage SubscriptionStates
     Ok Failed Hello Welcome FragmentSpec FragmentAppended FragmentData Fenced FragmentList ScrubProgress
     SpaceStates RetentionReport ScopeReport FetchedKeys
     FragmentComparison FragmentLocation WriteResponse Found LookupManyResponse KeyPage SnapshotRecord
@@ -202,7 +204,8 @@ async def test_mirror_role_may_send_only_what_every_reader_may(tmp_path: Path) -
         for name, roles in ALLOWED_ROLES.items():
             outcome = await ask(embedded, peer, name)
             is_refused = isinstance(outcome, PermissionDenied) and "role mirror" in str(outcome)
-            assert is_refused == (roles != set(ROLES) and name != "ListKeyScopes"), name
+            is_journaled = OPS.get(name) in get_args(messages.FeedChangeOp)
+            assert is_refused == (is_journaled or (roles != set(ROLES) and name != "ListKeyScopes")), name
 
 
 async def test_join_role_is_limited_to_joining(tmp_path: Path) -> None:
@@ -226,3 +229,30 @@ async def test_response_sent_as_request_is_rejected(tmp_path: Path) -> None:
     async with running(tmp_path / "store") as embedded:
         for name in RESPONSES.split():
             assert isinstance(await ask(embedded, Peer("node", "7", "node"), name), ProtocolViolation), name
+
+
+async def test_subscription_belongs_to_its_consumer_and_to_writers(tmp_path):
+    async def is_allowed(name, role, op):
+        request = RequestId(SessionId(6), next(numbers))
+        call = Call(Peer("client", name, role), VolumeCall(VolumeId(1), 0, request, 0, op))
+        harness.node._handle(call)
+        await async_wait_until(lambda: call.outcome is not None)
+        assert isinstance(call.outcome, PermissionDenied) or not isinstance(call.outcome, BlockStoreError)
+        return not isinstance(call.outcome, PermissionDenied)
+
+    numbers, m = itertools.count(1), messages
+    async with running(tmp_path / "store") as harness:
+        await harness.store.create_bucket("photos")
+        named = m.Subscribe(m.SubscriptionSpec("s", consumer="worker"))
+        assert not await is_allowed("worker", "read", named)
+        assert await is_allowed("editor", "edit", named)
+        assert not await is_allowed("editor", "edit", m.Subscribe(m.SubscriptionSpec("w", webhook="hook")))
+        for op in (m.ReadFeed("s"), m.ConfirmFeed("s", 0, None, 0, 0), m.RestartFeed("s", 0)):
+            assert await is_allowed("worker", "read", op)
+            assert await is_allowed("writer", "write", op)
+            assert not await is_allowed("editor", "edit", op)
+        assert not await is_allowed("worker", "edit", m.Unsubscribe("s"))
+        assert await is_allowed("writer", "write", m.Unsubscribe("s"))
+        assert await is_allowed("worker", "read", m.Subscribe(m.SubscriptionSpec("~1")))
+        assert not await is_allowed("other", "read", m.Unsubscribe("~1"))
+        assert await is_allowed("worker", "read", m.Unsubscribe("~1"))

@@ -32,7 +32,7 @@ LAYERS = (
     "volume.chunks", "volume.journal", "volume.maintenance", "volume.erasure", "volume.serving", "volume",
     "daemon.setup", "daemon",
     "client",
-    "admin", "devices", "objects", "trees", "expiry", "mirroring", "migration",
+    "admin", "devices", "objects", "trees", "feeds", "expiry", "mirroring", "migration",
     "api.volumes",  # The synchronizer copies between public volumes.
     "sync", "datasets",
     "api",
@@ -59,6 +59,7 @@ FACADES_NAME = {
     "datasets",
     "devices",
     "expiry",
+    "feeds",
     "migration",
     "mirroring",
     "objects",
@@ -127,10 +128,10 @@ PURE_MODULES = {
         floors indexes inventory open_groups pressure rebalance repair space table table_snapshot victims
     """,
     "volume/journal": """
-        audit_outbox checkpoint join marks numeric_fields object_times owner quota roles segments sessions
-        snapshot_notes shortfall state tail takeover value_cache views writer
+        audit_outbox checkpoint feeds join marks numeric_fields object_times owner quota roles segments
+        sessions snapshot_notes shortfall state tail takeover value_cache views writer
     """,
-    "volume/erasure": "chunks hidden_data survey",
+    "volume/erasure": "backlogs chunks hidden_data survey",
     "volume/lsm": "*",
     "volume/versions": "*",
     "volume/maintenance": """

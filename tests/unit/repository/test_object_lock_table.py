@@ -15,7 +15,8 @@ TRIED = "\n".join([*(attempt.text for attempt in RELEASED + SINCE_0_4 + SINCE_0_
 
 # Each entry maps a class or a command group to its members.
 READ_ONLY = {
-    "Bucket": "at copy_out diff exists expiry_status facts get list log read_many role rules sharing "
+    "Bucket": "watch subscriptions create_subscription delete_subscription "
+    "at copy_out diff exists expiry_status facts get list log read_many role rules sharing "
     "snapshots stat usage versioning versions",
     "Store": "access_key archives audit_trail backup_schedules block_devices bucket buckets check_disk "
     "check_machine_stop check_mirrors close credentials delete_logging durability events explain file_trees "
