@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
@@ -10,10 +11,20 @@ from blockstore.codec.feature_level import LEVEL_WITH_FEEDS
 from blockstore.codec.feed import check_subscription_name
 from blockstore.codec.messages import ListSubscriptions, SubscriptionSpec, Unsubscribe
 from blockstore.errors import InvalidRequest
-from blockstore.feeds.cursor import FeedCursor, FeedOptions, check_level, subscribe
+from blockstore.feeds.cursor import ChangeSource, FeedCursor, FeedOptions, check_level, subscribe
 from blockstore.feeds.objects import ObjectChanges
 from blockstore.models.bucket import prefix_key
 from blockstore.models.feed import Subscription, subscription_of
+
+
+def find_source(kind: str) -> Callable[[], ChangeSource]:
+    """Return the factory of change sources for a kind of volume."""
+    return ObjectChanges
+
+
+def encode_prefix(kind: str, prefix: str) -> bytes:
+    """Return the prefix as a subscription of that kind of volume stores it."""
+    return prefix_key(prefix)
 
 
 def new_cursor(
@@ -36,11 +47,11 @@ def new_cursor(
         raise InvalidRequest(f"`idle_timeout` must be a number of seconds, not {idle_seconds}.")
     if since is None and (name is not None if existing is None else existing):
         since = 0
-    spec = SubscriptionSpec(name or "", prefix_key(prefix))
+    spec = SubscriptionSpec(name or "", encode_prefix(kind, prefix))
     options = FeedOptions(
         spec, since, confirms, catches_up, math.inf if idle_seconds is None else idle_seconds
     )
-    return FeedCursor(options, ObjectChanges, timeout)
+    return FeedCursor(options, find_source(kind), timeout)
 
 
 async def create(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -12,7 +13,7 @@ from blockstore.ids import VolumeId
 from blockstore.models.bucket import ObjectInfo
 from blockstore.public import public
 
-FeedKind = Literal["added", "changed", "removed", "attributes"]
+FeedKind = Literal["added", "changed", "removed", "attributes", "renamed"]
 
 
 class Mark(NamedTuple):
@@ -38,14 +39,25 @@ class FeedChange:
 
     Attributes:
         kind: `"added"`, `"changed"`, `"removed"`, or `"attributes"` if only metadata, tags or locks changed.
-        name: The object's name.
+            File trees also have `"renamed"`.
+        name: The object's name, or the absolute path in a file tree at the time of the change.
         sequence: The sequence number of the write. The changes of a batch share one.
         time: The Unix time of the change.
-        info: The object's attributes after the change, or None if it was removed.
+        info: The object's attributes after the change, or None if it was removed or in a file tree.
         version_id: In a versioned bucket, the ID of the new version or delete marker. Otherwise None.
+        was: The previous path of a rename. Otherwise None.
+        is_directory: True if the path is a directory.
+        is_closed: False if the file's writer has not closed it for five minutes.
+        stat: In a file tree, the status after the change. None after a removal, and for a renamed directory
+            or hard link.
     """
 
     __slots__ = ("_receipt", "_volume", "info", "kind", "name", "sequence", "time", "version_id")
+
+    was: str | None = None
+    is_directory: bool = False
+    is_closed: bool = True
+    stat: os.stat_result | None = None
 
     def __init__(
         self,
