@@ -59,7 +59,7 @@ def start_gateway(folder: Path) -> Iterator[ComparedServer]:
 
 
 @contextmanager
-def start_minio(folder: Path) -> Iterator[ComparedServer]:
+def start_minio(folder: Path, **variables: str) -> Iterator[ComparedServer]:
     endpoint = GatewayEndpoint(find_free_ports(1), "benchmark", os.urandom(16).hex())
     environment = {
         "PATH": os.environ["PATH"],
@@ -68,6 +68,7 @@ def start_minio(folder: Path) -> Iterator[ComparedServer]:
         "MINIO_ROOT_PASSWORD": endpoint.secret,
         "MINIO_BROWSER": "off",
         "MINIO_UPDATE": "off",
+        **variables,
     }
     command = ["minio", "server", "--quiet", "--address", endpoint.host, str(folder / "data")]
 

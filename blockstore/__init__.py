@@ -115,6 +115,7 @@ if TYPE_CHECKING:
     )
     from blockstore.objects.object_file import ObjectReader, ObjectWriter
     from blockstore.runtime.machine.malloc_tuning import keep_freed_memory
+    from blockstore.webhooks.results import Webhook, WebhookDelivery
 
 if sys.platform == "win32":
     raise ImportError(
@@ -180,6 +181,8 @@ _EXPORT_MODULES = {
     "MirrorFinding": "blockstore.mirroring.sites.results",
     "SiteResult": "blockstore.mirroring.sites.results",
     "Peer": "blockstore.mirroring.results",
+    "Webhook": "blockstore.webhooks.results",
+    "WebhookDelivery": "blockstore.webhooks.results",
     "MirrorStatus": "blockstore.mirroring.results",
     "MirrorSync": "blockstore.mirroring.results",
     "VolumeUsage": "blockstore.api.volumes.quotas",
@@ -303,6 +306,8 @@ __all__ = [
     "ObjectVersion",
     "ObjectWriter",
     "Peer",
+    "Webhook",
+    "WebhookDelivery",
     "PermissionDenied",
     "PreconditionFailed",
     "Protection",

@@ -72,6 +72,7 @@ from blockstore.objects.object_reader import ObjectReader
 from blockstore.objects.reading import Listing
 from blockstore.trees.file_handle import TreeFile
 from blockstore.trees.metadata import TreeEntry
+from blockstore.webhooks.results import Webhook, WebhookDelivery
 
 __all__ = [
     "AccessKey",
@@ -112,6 +113,8 @@ __all__ = [
     "ObjectReader",
     "ObjectVersion",
     "Peer",
+    "Webhook",
+    "WebhookDelivery",
     "PermissionDenied",
     "PreconditionFailed",
     "QuorumLost",

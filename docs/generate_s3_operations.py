@@ -20,6 +20,7 @@ ALIASES: Final = {
     "HeadObject": "GetObject",
     "GetBucketLifecycle": "GetBucketLifecycleConfiguration",
     "GetBucketNotification": "GetBucketNotificationConfiguration",
+    "PutBucketNotification": "PutBucketNotificationConfiguration",
     "PutBucketLifecycle": "PutBucketLifecycleConfiguration",
 }
 """Operations of the service model that the gateway handles as another one."""
@@ -39,7 +40,8 @@ NOTES: Final = {
     "DeleteObjects": "Accepts up to 1,000 keys. In a versioned bucket, a version ID needs `write`.",
     "GetBucketAccelerateConfiguration": "Always empty.",
     "GetBucketLogging": "Always empty.",
-    "GetBucketNotificationConfiguration": "Always empty.",
+    "PutBucketNotificationConfiguration": "Names [webhooks](../guides/changes.md) by ARN.",
+    "ListenBucketNotification": "MinIO's extension. Reports no reads.",
     "GetBucketRequestPayment": "Always reports that the owner pays.",
     "GetBucketAcl": "Reports `private` or `public-read`.",
     "GetBucketCors": "Existing rules need a key. See [Browser uploads](../guides/s3-browsers.md).",
@@ -84,10 +86,6 @@ REFUSED_FEATURES: Final = {
     "Encryption with SSE-C or KMS": (
         "Encryption",
         "Encrypt in the client, or [encrypt the disks](../operating/encryption.md).",
-    ),
-    "Notifications": (
-        "Notification",
-        "Take a snapshot, diff it against the previous one, and then delete the previous one.",
     ),
 }
 """For each feature, a pattern for the names of its operations, and the alternative."""

@@ -15,6 +15,7 @@ from blockstore.api.store_methods.rotation import RotationMethods
 from blockstore.api.store_methods.snapshots import SnapshotMethods
 from blockstore.api.store_methods.teams import TeamMethods
 from blockstore.api.store_methods.volumes import VolumeMethods
+from blockstore.api.store_methods.webhooks import WebhookMethods
 from blockstore.public import public
 from blockstore.runtime.loop.await_hints import NeedsAsyncWith
 
@@ -29,6 +30,7 @@ class Store(
     TeamMethods,
     MirrorMethods,
     MigrationMethods,
+    WebhookMethods,
     NeedsAsyncWith,
 ):
     """An embedded store or a connection to a cluster.

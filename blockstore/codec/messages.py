@@ -27,6 +27,7 @@ from blockstore.codec.wire.role_messages import *
 from blockstore.codec.wire.site_messages import *
 from blockstore.codec.wire.team_messages import *
 from blockstore.codec.wire.volume_messages import *
+from blockstore.codec.wire.webhook_messages import *
 from blockstore.ids import DiskId, NodeId, VolumeId
 
 # --- bus messages. Without TLS, `cluster` identifies the sender's cluster, because another cluster may have
@@ -242,6 +243,7 @@ WireMessage = (
     | EraseVolume | ErasureProgress | PlanErasure | ErasurePlan | RecordErasure | InspectDisk | DiskContents
     | Subscribe | Unsubscribe | ConfirmFeed | RestartFeed | ReadFeed | FeedPage
     | ListSubscriptions | SubscriptionStates
+    | FetchWebhooks | Webhooks | SetWebhook | ReportDelivery
 )  # fmt: skip
 """The messages sent over RPC connections."""
 

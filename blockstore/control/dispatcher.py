@@ -56,6 +56,7 @@ from blockstore.control.handlers import (
     status,
     submit,
     volumes,
+    webhooks,
 )
 from blockstore.control.handlers.context import CallContext, ClusterObserver, Response
 from blockstore.control.health.assessment import (
@@ -486,6 +487,9 @@ _TABLE = (
     _in_task(messages.FetchMirrorSettings, CLIENTS_AND_NODES, sites.fetch),
     _in_task(messages.ChangeMirrorSettings, ADMINS | NODES, sites.change),
     _in_task(messages.ListKeyScopes, ADMINS | {"mirror"}, sites.fetch),
+    _in_task(messages.FetchWebhooks, WRITERS, webhooks.fetch),
+    _in_task(messages.SetWebhook, ADMINS, webhooks.change),
+    _in_task(messages.ReportDelivery, ADMINS | NODES, webhooks.record_delivery),
     _in_task(messages.MuteFact, ADMINS, status.mute),
     _in_task(messages.UnmuteFact, ADMINS, status.unmute),
     _in_task(messages.SetBackupSchedule, ADMINS, schedules.set_backup_schedule),

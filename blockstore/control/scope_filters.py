@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from blockstore.codec import messages as m
-from blockstore.codec.scope import Scope, drop_reading, find_role, overlap
+from blockstore.codec.scope import Scope, covers, drop_reading, find_role, overlap
 from blockstore.control.state.scopes import filter_choices, find_given_name
 from blockstore.control.state.views import Views
 
@@ -85,6 +85,21 @@ def _filter_trail(views: Views, scope: Scope, trail: m.AuditTrail) -> m.AuditTra
     return m.AuditTrail(_keep(drop_reading(scope), trail.events, "volume"), trail.next, trail.dropped_before)
 
 
+def _filter_webhooks(views: Views, scope: Scope, listing: m.Webhooks) -> m.Webhooks:
+    """Keep the webhooks that the scope can use. Of a wider pattern, show only the scope's own part."""
+    writable = drop_reading(scope)
+    webhooks = (
+        m.WebhookView(each.name, own if covers(each.volumes, own) else each.volumes)
+        for each in listing.webhooks
+        for own, _ in writable
+        if overlap(each.volumes, own)
+    )
+    deliveries = (
+        each for each in listing.deliveries if find_role(writable, find_given_name(views, each.volume))
+    )
+    return m.Webhooks(tuple(dict.fromkeys(webhooks)), tuple(deliveries))
+
+
 def _filter_vitals(views: Views, scope: Scope, vitals: m.Vitals) -> m.Vitals:
     """Keep the clock, by which clients date uploads and locks."""
     return m.Vitals(vitals.node, vitals.release, vitals.wall, "", "", "", 0, level=vitals.level)
@@ -98,6 +113,7 @@ FILTERS: Final[dict[type, Callable[[Views, Scope, Any], m.WireMessage]]] = {
     m.DeleteLogging: _filter_logging,
     m.AuditTrail: _filter_trail,
     m.Vitals: _filter_vitals,
+    m.Webhooks: _filter_webhooks,
     m.Volumes: lambda views, scope, listing: m.Volumes(
         _filter_volumes(views, scope, listing.volumes), is_complete=False
     ),

@@ -30,6 +30,7 @@ from blockstore.daemon.schedulers.archives import ArchiveScheduler
 from blockstore.daemon.schedulers.backups import BackupScheduler
 from blockstore.daemon.schedulers.expiry import ExpiryScheduler
 from blockstore.daemon.schedulers.mirrors import MirrorScheduler
+from blockstore.daemon.schedulers.webhooks import WebhookScheduler
 from blockstore.daemon.setup.addresses import WILDCARD_HOSTS, relocate
 from blockstore.daemon.setup.key_rotation import delete_old_keys, settle_keys
 from blockstore.daemon.setup.machine_name import read_machine_name
@@ -255,6 +256,7 @@ async def _run(
             mirrors = MirrorScheduler(
                 node.control, node.backend.clock, f"tcp://{node_file.reached.address}", bundle
             )
+            webhooks = WebhookScheduler(node.control, node.host, f"tcp://{node_file.reached.address}", bundle)
             archives = ArchiveScheduler(node.control, node.backend.clock, is_embedded=False)
             new_disks = AddDiskService(node, node_dir)
             node.on_add_disk = new_disks.take
@@ -265,6 +267,7 @@ async def _run(
                 nursery.start_soon(node.guard.wrap("expiry", expiry.run))
                 nursery.start_soon(node.guard.wrap("archive checks", archives.run))
                 nursery.start_soon(node.guard.wrap("mirrors", mirrors.run))
+                nursery.start_soon(node.guard.wrap("webhooks", webhooks.run))
                 nursery.start_soon(node.guard.wrap("admission check", node.admission_monitor.run))
                 nursery.start_soon(node.guard.wrap("adding disks", new_disks.run))
                 nursery.start_soon(node.guard.wrap("removing disks", removals.run))

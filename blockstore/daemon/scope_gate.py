@@ -102,6 +102,7 @@ def _check_vitals(views: Views, peer: Peer, message: m.FetchVitals) -> str:
 CONTROL_RULES: Final[dict[type, Callable[[Views, Peer, Any], str]]] = {
     m.FetchView: _check_view,
     m.FetchVitals: _check_vitals,
+    m.FetchWebhooks: _keep_role,
     **dict.fromkeys(
         (m.CreateVolume, m.DeleteVolume, m.FlattenVolume, m.ChangePolicy, m.SetSchedule), _by_name
     ),

@@ -23,7 +23,16 @@ import msgspec
 
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.decode_errors import MALFORMED
-from blockstore.codec.messages import ArchiveView, Compare, ExpiryRun, MirrorReport, SettingsBase, SiteRule
+from blockstore.codec.messages import (
+    ArchiveView,
+    Compare,
+    DeliveryState,
+    ExpiryRun,
+    MirrorReport,
+    SettingsBase,
+    SiteRule,
+    WebhookTarget,
+)
 from blockstore.errors import Corrupt, UnknownFormat
 from blockstore.ids import ChunkId, DiskId, NodeId, RequestId, VolumeId
 
@@ -503,6 +512,19 @@ class ArchiveAccessRecord(_Record, frozen=True, tag=62):
     environment: tuple[tuple[str, str], ...]
 
 
+class WebhookRecord(_Record, frozen=True, tag=93):
+    """Key `webhook/<name>`: a receiver of events. Written from level 9."""
+
+    name: str
+    target: WebhookTarget
+
+
+class DeliveriesRecord(_Record, frozen=True, tag=94):
+    """Key `deliveries/<volume id>`: the errors of a volume's webhook subscriptions. Written from level 9."""
+
+    states: tuple[DeliveryState, ...]
+
+
 ControlRecord = (
     ClusterRecord
     | NodeRecord
@@ -547,6 +569,8 @@ ControlRecord = (
     | SiteRecord
     | PairingRecord
     | SettingsBaseRecord
+    | WebhookRecord
+    | DeliveriesRecord
 )
 
 

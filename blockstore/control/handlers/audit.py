@@ -9,9 +9,9 @@ from blockstore.control.handlers.context import CallContext, Response
 from blockstore.control.handlers.submit import audit_event, submit_change
 from blockstore.control.state.audit_trail import find_page
 from blockstore.control.state.scopes import find_scope
-from blockstore.control.transactions import delete_logging
 from blockstore.errors import BlockStoreError
 from blockstore.runtime.interfaces import IncomingCall
+lazy from blockstore.control.transactions import delete_logging
 
 CATCH_UP_SECONDS_MAX = 1.0
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from blockstore.codec.messages import EDITABLE_SETTINGS, FetchBucketSettings, SetBucketSetting
 from blockstore.control.handlers.context import CallContext, Response
 from blockstore.control.handlers.submit import audit_event, submit_change
-from blockstore.control.transactions import bucket_settings
 from blockstore.runtime.interfaces import IncomingCall
+lazy from blockstore.control.transactions import bucket_settings
 
 
 async def fetch_settings(context: CallContext, call: IncomingCall, message: FetchBucketSettings) -> Response:

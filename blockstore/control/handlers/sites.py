@@ -17,8 +17,8 @@ from blockstore.codec.messages import (
 )
 from blockstore.control.handlers.context import CallContext, Response
 from blockstore.control.handlers.submit import audit_event, submit_change
-from blockstore.control.transactions import mirror_settings, site_records
 from blockstore.runtime.interfaces import IncomingCall
+lazy from blockstore.control.transactions import mirror_settings, site_records
 
 SiteQuery = FetchSite | FetchMirrorSettings | ListKeyScopes
 SiteChange = SetSiteRule | ChangeSite | ChangeMirrorSettings

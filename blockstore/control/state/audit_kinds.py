@@ -31,6 +31,8 @@ KINDS: Final = {
     "bucket-access": (VOLUMES, "The {subject} setting of {volume!r} was {detail}"),
     "expiry-confirmed": (VOLUMES, "The expiry rules of {volume!r} were confirmed"),
     "peer": (ADMIN, "Peer {subject!r} was {detail}"),
+    "webhook": (ADMIN, "Webhook {subject!r} was {detail}"),
+    "webhook-overflow": (VOLUMES, "Webhook {subject!r} has missed changes of {volume!r}"),
     "mirror": (VOLUMES, "The mirror of {volume!r} was {detail}"),
     "volume-role": (VOLUMES, "Volume {volume!r} {detail}"),
     "node-joined": (ADMIN, "Node {subject} {detail} was added to the cluster"),

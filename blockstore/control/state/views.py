@@ -34,6 +34,7 @@ from blockstore.codec.files.control_record import (
     CredentialRecord,
     DeletedVolumeRecord,
     DeleteLoggingRecord,
+    DeliveriesRecord,
     DiskRecord,
     EvictionRecord,
     ExpiryRecord,
@@ -56,6 +57,7 @@ from blockstore.codec.files.control_record import (
     SiteRecord,
     TermsRecord,
     VolumeRecord,
+    WebhookRecord,
     decode_record,
 )
 from blockstore.codec.messages import NO_GUARD, ArchiveView, NodeView, VolumeView
@@ -218,6 +220,14 @@ def pairing_key(peer: str, remote: str) -> str:
 
 def settings_base_key(volume: VolumeId) -> str:
     return f"settings-base/{volume:08d}"
+
+
+def webhook_key(name: str) -> str:
+    return f"webhook/{name}"
+
+
+def deliveries_key(volume: VolumeId) -> str:
+    return f"deliveries/{volume:08d}"
 
 
 def authority_key(fingerprint: str) -> str:
@@ -407,6 +417,12 @@ class Views:
     def site(self, peer: str) -> SiteRecord | None:
         return self._find(site_key(peer), SiteRecord)
 
+    def webhook(self, name: str) -> WebhookRecord | None:
+        return self._find(webhook_key(name), WebhookRecord)
+
+    def deliveries_of(self, volume: VolumeId) -> DeliveriesRecord | None:
+        return self._find(deliveries_key(volume), DeliveriesRecord)
+
     def pairing(self, peer: str, remote: str) -> PairingRecord | None:
         return self._find(pairing_key(peer, remote), PairingRecord)
 
@@ -586,6 +602,12 @@ class Views:
 
     def sites(self) -> tuple[SiteRecord, ...]:
         return self._all("site/", SiteRecord)
+
+    def webhooks(self) -> tuple[WebhookRecord, ...]:
+        return self._all("webhook/", WebhookRecord)
+
+    def deliveries(self) -> tuple[DeliveriesRecord, ...]:
+        return self._all("deliveries/", DeliveriesRecord)
 
     def pairings(self, peer: str) -> list[PairingRecord]:
         return [record for record in self._all("pairing/", PairingRecord) if record.peer == peer]

@@ -29,6 +29,7 @@ from blockstore.control.state.views import (
     counter_key,
     delete_logging_key,
     deleted_key,
+    deliveries_key,
     expiry_key,
     floor_key,
     mirror_key,
@@ -115,6 +116,11 @@ def _delete_schedule_records(draft: TransactionBuilder, views: Views, volume: Vo
         draft.delete(schedule_key(volume))
     if views.backup(volume) is not None:
         draft.delete(backup_key(volume))
-    for key in (audit_mark_key(volume), delete_logging_key(volume), settings_base_key(volume)):
+    for key in (
+        audit_mark_key(volume),
+        deliveries_key(volume),
+        delete_logging_key(volume),
+        settings_base_key(volume),
+    ):
         if views.modified(key):
             draft.delete(key)

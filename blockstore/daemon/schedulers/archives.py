@@ -19,9 +19,9 @@ from blockstore.config import OPERATION_SECONDS
 from blockstore.control.service import ControlPlane
 from blockstore.control.transactions.archive_watch import find_access, find_due, record_check
 from blockstore.daemon.one_shot import is_one_shot
-from blockstore.daemon.schedulers.job_process import run_job
 from blockstore.errors import BlockStoreError
 from blockstore.runtime.interfaces import Clock
+lazy from blockstore.daemon.schedulers.job_process import run_job
 
 log = logging.getLogger("blockstore.daemon")
 

@@ -25,11 +25,11 @@ from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import backup_run_key
 from blockstore.control.transactions.backup_outcomes import note_backup_run
 from blockstore.control.transactions.credentials import credential_views
-from blockstore.daemon.schedulers.job_process import run_job
 from blockstore.errors import BlockStoreError, InvalidRequest, TransactionConflict
 from blockstore.runtime.interfaces import Clock
 from blockstore.schedules.clock_skew import is_in_future
 from blockstore.schedules.slots import parse_schedule
+lazy from blockstore.daemon.schedulers.job_process import run_job
 
 log = logging.getLogger("blockstore.daemon")
 

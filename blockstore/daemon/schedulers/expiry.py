@@ -21,10 +21,10 @@ from blockstore.control.service import ControlPlane
 from blockstore.control.state.views import expiry_key
 from blockstore.control.transactions import expiry_records
 from blockstore.daemon.one_shot import is_one_shot
-from blockstore.daemon.schedulers.job_process import run_job
 from blockstore.errors import BlockStoreError
 from blockstore.ids import VolumeId
 from blockstore.runtime.interfaces import Clock
+lazy from blockstore.daemon.schedulers.job_process import run_job
 
 log = logging.getLogger("blockstore.daemon")
 

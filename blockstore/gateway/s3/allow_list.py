@@ -37,6 +37,8 @@ _OPERATION_PARAMETERS: Final = {
     "DeleteBucketTagging": {"tagging"},
     "DeleteObject": {"versionId"},
     "DeleteObjects": {"delete"},
+    "GetBucketNotificationConfiguration": {"notification"},
+    "PutBucketNotificationConfiguration": {"notification"},
     "PutBucketCors": {"cors"},
     "DeleteBucketCors": {"cors"},
     "PutObjectTagging": {"tagging", "versionId"},
@@ -114,6 +116,8 @@ _OPERATION_HEADERS: Final = {
     "PutBucketOwnershipControls": _BODY_HEADERS,
     "PutPublicAccessBlock": _BODY_HEADERS,
     "PutBucketCors": _BODY_HEADERS,
+    # No test event is sent in either case.
+    "PutBucketNotificationConfiguration": _BODY_HEADERS | {"x-amz-skip-destination-validation"},
     "PutBucketLifecycleConfiguration": _BODY_HEADERS | {TRANSITION_MINIMUM_HEADER},
     "UploadPartCopy": _COPY_HEADERS | {f"{COPY_SOURCE}-range", ENCRYPTION_HEADER},
     "CompleteMultipartUpload": _CONDITIONS | _BODY_HEADERS | {"x-amz-mp-object-size", ENCRYPTION_HEADER},

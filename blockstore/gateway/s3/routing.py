@@ -39,7 +39,9 @@ class S3Operation(Enum):
     GET_BUCKET_WEBSITE = "GetBucketWebsite", "anybody"
     GET_BUCKET_ACCELERATE = "GetBucketAccelerateConfiguration", "anybody"
     GET_BUCKET_LOGGING = "GetBucketLogging", "anybody"
-    GET_BUCKET_NOTIFICATION = "GetBucketNotificationConfiguration", "anybody"
+    GET_BUCKET_NOTIFICATION = "GetBucketNotificationConfiguration", "write"
+    PUT_BUCKET_NOTIFICATION = "PutBucketNotificationConfiguration", "write"
+    LISTEN = "ListenBucketNotification", "read"
     GET_BUCKET_REQUEST_PAYMENT = "GetBucketRequestPayment", "anybody"
     PUT_BUCKET_ACL = "PutBucketAcl", "write"
     PUT_BUCKET_OWNERSHIP_CONTROLS = "PutBucketOwnershipControls", "write"
@@ -121,6 +123,8 @@ _OPERATIONS: Final = {
     ("bucket", "GET", "accelerate"): S3Operation.GET_BUCKET_ACCELERATE,
     ("bucket", "GET", "logging"): S3Operation.GET_BUCKET_LOGGING,
     ("bucket", "GET", "notification"): S3Operation.GET_BUCKET_NOTIFICATION,
+    ("bucket", "PUT", "notification"): S3Operation.PUT_BUCKET_NOTIFICATION,
+    ("bucket", "GET", "events"): S3Operation.LISTEN,
     ("bucket", "GET", "requestPayment"): S3Operation.GET_BUCKET_REQUEST_PAYMENT,
     ("bucket", "PUT", "acl"): S3Operation.PUT_BUCKET_ACL,
     ("bucket", "PUT", "ownershipControls"): S3Operation.PUT_BUCKET_OWNERSHIP_CONTROLS,
@@ -184,6 +188,8 @@ _READ_PARAMETERS: Final = {
 def find_selector(call: S3Request) -> str:
     """Return the query parameter that selects the operation, or "" if there is none."""
     selectors = [name for name in call.query if name in _SELECTORS]
+    if call.name and "events" in selectors:  # A page may append this common word to an object's URL.
+        selectors.remove("events")
     if "uploadId" in selectors and "partNumber" in selectors:
         if call.request.method == "GET":
             raise not_implemented("reading a part of an unfinished upload")

@@ -25,7 +25,14 @@ from blockstore.gateway.s3.auth import access_blocks, acls, policies
 from blockstore.gateway.s3.auth.authorization import UPLOADS_WITH_ACL, check_allowed, find_public_bucket
 from blockstore.gateway.s3.auth.signature import FormSignature, SignatureV2, SignatureV4, parse_signature
 from blockstore.gateway.s3.body import EMPTY_BODY_CHECKSUMS
-from blockstore.gateway.s3.buckets import lifecycle, list_buckets, list_objects, tagging
+from blockstore.gateway.s3.buckets import (
+    lifecycle,
+    list_buckets,
+    list_objects,
+    listening,
+    notifications,
+    tagging,
+)
 from blockstore.gateway.s3.buckets import management as of_buckets
 from blockstore.gateway.s3.buckets.cors import WITHOUT_ORIGIN, BucketCors
 from blockstore.gateway.s3.encryption import (
@@ -67,6 +74,7 @@ _WITH_BODY = (
     S3Operation.PUT_PART,
     S3Operation.PUT_BUCKET_CORS,
     S3Operation.PUT_BUCKET_LIFECYCLE,
+    S3Operation.PUT_BUCKET_NOTIFICATION,
     S3Operation.COMPLETE_UPLOAD,
     S3Operation.DELETE_OBJECTS,
     S3Operation.PUT_BUCKET_ACL,
@@ -139,7 +147,6 @@ class S3Service:
             S3Operation.PUT_BUCKET_ENCRYPTION: partial(put_encryption, buckets=buckets, disks=disks),
             S3Operation.GET_BUCKET_ACCELERATE: get_fixed_setting,
             S3Operation.GET_BUCKET_LOGGING: get_fixed_setting,
-            S3Operation.GET_BUCKET_NOTIFICATION: get_fixed_setting,
             S3Operation.GET_BUCKET_REQUEST_PAYMENT: get_fixed_setting,
             S3Operation.GET_BUCKET_LOCATION: get_fixed_setting,
             S3Operation.GET_BUCKET_REPLICATION: get_fixed_setting,
@@ -198,6 +205,9 @@ class S3Service:
             S3Operation.GET_BUCKET_LIFECYCLE: lifecycle.get_lifecycle,
             S3Operation.PUT_BUCKET_LIFECYCLE: lifecycle.put_lifecycle,
             S3Operation.DELETE_BUCKET_LIFECYCLE: lifecycle.delete_lifecycle,
+            S3Operation.GET_BUCKET_NOTIFICATION: notifications.get_notifications,
+            S3Operation.PUT_BUCKET_NOTIFICATION: notifications.put_notifications,
+            S3Operation.LISTEN: partial(listening.listen, keys=keys),
             S3Operation.LIST_PARTS: uploads.list_parts,
             S3Operation.LIST_UPLOADS: list_uploads.list_uploads,
         }

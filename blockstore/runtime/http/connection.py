@@ -22,6 +22,7 @@ from blockstore.errors import BlockStoreError
 from blockstore.ids import KiB, MiB
 from blockstore.runtime.http.headers import WITHOUT_BODY, encode_headers
 from blockstore.runtime.http.messages import (
+    UNTIL_CLOSED,
     HttpDisconnect,
     HttpHandler,
     HttpRequest,
@@ -132,7 +133,8 @@ class HttpConnection:
             log.exception("request_failed method=%s path=%r", request.method, request.path)
             response = text_response(500, "Internal error. See the gateway's log for details.")
         request.record.status = response.status  # The request has taken effect, even if the client is gone.
-        keep_alive = await self._drain() and self._keep_alive and request.keep_alive and not self.is_closing
+        is_drained = response.length != UNTIL_CLOSED and await self._drain()
+        keep_alive = is_drained and self._keep_alive and request.keep_alive and not self.is_closing
         await self._send_response(response, request.method, keep_alive=keep_alive)
         return keep_alive
 
@@ -248,7 +250,9 @@ class HttpConnection:
         if not isinstance(body, bytes):
             try:
                 await self._send(head, len(head))
-                if has_body:
+                if has_body and response.length == UNTIL_CLOSED:
+                    await self._send_until_closed(body)
+                elif has_body:
                     await self._send_pieces(body, response.length)
             finally:
                 if close := getattr(body, "aclose", None):
@@ -272,6 +276,22 @@ class HttpConnection:
             log.warning("download_aborted bytes_left=%d why=%r", n_left, str(error))
         if n_left:
             raise HttpDisconnect
+
+    async def _send_until_closed(self, pieces: AsyncIterator[bytes]) -> None:
+        """Stream a response body until it ends, the client disconnects or the server stops."""
+        async for piece in pieces:
+            await self._send(piece)
+            if self.is_closing or self._has_client_left():
+                return
+
+    def _has_client_left(self) -> bool:
+        """Discard what the client has sent, and return True at the end of its stream."""
+        try:
+            return not self._socket.recv_into(self._buffer)
+        except BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError:
+            return False
+        except OSError:
+            return True
 
     async def _send(self, data: bytes, head_bytes: int = 0) -> None:
         """Send all of `data`, with a stall deadline if the socket blocks. The body follows `head_bytes`."""

@@ -13,6 +13,12 @@ from blockstore.runtime.http.request_record import LoggedRequest
 Read = Callable[[], Awaitable[bytes]]
 """A function that returns the next available bytes of a stream, or b"" at its end."""
 
+UNTIL_CLOSED = -1
+"""The length of a body that ends with its connection.
+
+Such a body yields regularly, if only b"", so that the connection notices when either side is closing.
+"""
+
 
 class HttpDisconnect(Exception):
     """The client disconnected or violated the protocol, so no response can be sent."""

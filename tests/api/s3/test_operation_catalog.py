@@ -42,7 +42,8 @@ def test_implemented_operations_are_dispatched_as_themselves():
         call = parse_s3_request(HttpRequest(method, path.encode(), query, headers, False), ())
         dispatched[name] = operation_of(call).api_name
     assert dispatched == {name: ALIASES.get(name, name) for name in IMPLEMENTED}
-    assert implemented_roles().keys() - IMPLEMENTED <= {"PostObject"}  # SDKs only presign forms.
+    # SDKs only presign forms, and listening is MinIO's extension.
+    assert implemented_roles().keys() - IMPLEMENTED <= {"PostObject", "ListenBucketNotification"}
 
 
 def test_all_other_operations_answer_501_and_change_nothing(send_signed, s3, store, bucket):
@@ -88,7 +89,6 @@ def test_empty_parameters_of_browsers_and_listings_select_nothing(send_signed, p
     [
         ("get_bucket_accelerate_configuration", {}),
         ("get_bucket_logging", {}),
-        ("get_bucket_notification_configuration", {}),
         ("get_bucket_request_payment", {"Payer": "BucketOwner"}),
     ],
 )

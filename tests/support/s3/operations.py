@@ -72,7 +72,12 @@ TABLE = {
     "GetBucketAcl": read("GET /BUCKET?acl=&prefix=in%2F"),
     "GetBucketAccelerateConfiguration": read("GET /BUCKET?accelerate="),
     "GetBucketLogging": read("GET /BUCKET?logging="),
-    "GetBucketNotificationConfiguration": read("GET /BUCKET?notification="),
+    "GetBucketNotificationConfiguration": Row("GET /BUCKET?notification=", "write"),
+    "PutBucketNotificationConfiguration": Row(
+        "PUT /BUCKET?notification=", "write", body="<NotificationConfiguration/>"
+    ),
+    # A valid request would never end. See `test_listening.py`.
+    "ListenBucketNotification": Row("GET /BUCKET?events=unknown&prefix=FOLDER%2F", "read", status=400),
     "GetBucketRequestPayment": read("GET /BUCKET?requestPayment="),
     "GetBucketCors": Row("GET /BUCKET?cors=", "read"),
     "GetBucketLifecycleConfiguration": Row("GET /BUCKET?lifecycle=", "read"),

@@ -42,7 +42,7 @@ EDITORS_AND_NODES = """
     Put Delete WriteMany Restore Grant SnapshotCreate SnapshotClone AppendFragment HoldChanges ChangeKeys
     RetireNames JoinKeys SkipSequences ChangeSetting ChangeVersions StageSlice AppendStaged
 """
-WRITERS = "ChangeArchive RecordArchiveCheck DeleteVolume ChangePolicy SetSchedule NoteBackupRun"
+WRITERS = "ChangeArchive RecordArchiveCheck DeleteVolume ChangePolicy SetSchedule NoteBackupRun FetchWebhooks"
 WRITERS_AND_NODES = """
     SnapshotDelete SnapshotHold SnapshotImport NoteBackup NoteBackupLocks ChangeExpiry RecordExpiryRun
 """
@@ -53,10 +53,10 @@ ADMINS = """
     MuteFact UnmuteFact AddDisk CheckDisk RemoveDisk SetBackupSchedule CreateAccessKey
     ReplaceNodes CreateExtendedKey RotateCredential RegisterNodeKey ConfirmNodeKey SetDeleteLogging
     CreateScopedCredential SetScope ReviewScope ListFetchedKeys SetLimit CreateCredentialWithTerms SetGateway
-    PlanErasure RecordErasure
+    PlanErasure RecordErasure SetWebhook
 """
 ADMINS_AND_NODES = """
-    ChangeSite ChangeMirrorSettings
+    ChangeSite ChangeMirrorSettings ReportDelivery
     Scrub ListFragments FindFragments FetchPeerAccess RecordMirrorReport ChangeRole WriteMirrored AcceptLoss
     SnapshotAlias ReviseSnapshots WriteMirroredVersions ReleaseChunks ReviewAnchors EraseVolume InspectDisk
 """
@@ -75,7 +75,7 @@ RESPONSES = """
     WatchResponse UnconfirmedWrite CachesState AccessKeyView DiskAdded
     ExpiryStates Mirrors PeerAccess RoleState SiteState MirrorSettings KeyScopes
     DiskWarnings CertificateAccess AuditTrail DeleteLogging PolicyPreview CredentialRotated
-    DiskRemoval DiskDependents BucketSettings Archives
+    DiskRemoval DiskDependents BucketSettings Archives Webhooks
 """
 """Responses, which are never valid as requests."""
 
@@ -163,6 +163,7 @@ def test_every_control_request_has_a_row_with_exactly_its_roles() -> None:
         "mirror",
         "site",
         "team",
+        "webhook",
     )
     modules = {f"blockstore.codec.wire.{topic}_messages" for topic in topics}
     expected: dict[str, set[str]] = {

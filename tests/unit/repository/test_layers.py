@@ -32,13 +32,13 @@ LAYERS = (
     "volume.chunks", "volume.journal", "volume.maintenance", "volume.erasure", "volume.serving", "volume",
     "daemon.setup", "daemon",
     "client",
-    "admin", "devices", "objects", "trees", "feeds", "expiry", "mirroring", "migration",
+    "admin", "devices", "objects", "trees", "feeds", "webhooks", "expiry", "mirroring", "migration",
     "api.volumes",  # The synchronizer copies between public volumes.
     "sync", "datasets",
     "api",
     "backup",
     "api.blocking",  # The blocking `Store` has a `backup` method.
-    "admin.diagnosis_driver", "backup.job", "expiry.job", "mirroring.job",  # These open a store.
+    "admin.diagnosis_driver", "backup.job", "expiry.job", "mirroring.job", "webhooks.job",  # Open a store.
     "api.expiry_job", "api.mirror_job",
     "gateway.fuse.cache", "gateway.fuse", "gateway.shares", "gateway.fsspec",
     "gateway.objects", "gateway.s3", "gateway.web", "gateway.nbd", "gateway.csi", "gateway",
@@ -64,6 +64,7 @@ FACADES_NAME = {
     "mirroring",
     "objects",
     "trees",
+    "webhooks",
     "client",
     "errors",
     "models",
@@ -104,7 +105,7 @@ PURE_MODULES = {
     "gateway/objects": "bucket_policy permissions snapshot_times",
     "gateway/s3": "request_records routing tags",
     "gateway/s3/auth": "authorization post_policy signature",
-    "gateway/s3/buckets": "cors_rules lifecycle_rules",
+    "gateway/s3/buckets": "cors_rules lifecycle_rules notification_rules",
     "gateway/s3/multipart": "checksums",
     "gateway/web": "hidden_trees presigning request_records viewer",
     "migration": "reconciliation results stages",
@@ -123,6 +124,7 @@ PURE_MODULES = {
     "schedules": "*",
     "sync": "file_comparison synchronizer",
     "trees": "span_locations",
+    "webhooks": "events",
     "volume/chunks": """
         allocator chunk_map class_rules deletion_queue disk_selection entry fault_tolerance flatten_admission
         floors indexes inventory open_groups pressure rebalance repair space table table_snapshot victims

@@ -55,6 +55,7 @@ _FOR_ANY_PREFIX: Final = (
     S3Operation.GET_OBJECT_LOCK,
     S3Operation.CREATE_BUCKET,  # Clients send it before uploads. The handler checks before it creates.
     S3Operation.DELETE_OBJECTS,  # The handler checks each name in the body.
+    S3Operation.LISTEN,  # The handler checks the name of each change.
 )
 
 

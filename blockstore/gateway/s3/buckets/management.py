@@ -31,7 +31,6 @@ DEFAULT_SETTINGS: Final[dict[str, tuple[str, ...]]] = {
     "accelerate": ("AccelerateConfiguration",),
     "location": ("LocationConstraint",),
     "logging": ("BucketLoggingStatus",),
-    "notification": ("NotificationConfiguration",),
     "requestPayment": ("RequestPaymentConfiguration", leaf("Payer", "BucketOwner")),
 }
 """For each query parameter, the root and children of the document that reports the default setting."""
