@@ -212,7 +212,7 @@ WireMessage = (
     | VolumeInfo | VolumeStatsResponse | ListChanges | ChangePage | KeyHistory | KeyVersions
     | Restore | SnapshotHold | WriteMany | SnapshotClone | ExplainChunks | ChunkReports | AcceptLoss
     | HoldChanges | ChangeKeys | Watch | WatchResponse | JoinKeys | SkipSequences
-    | RetireNames | UnconfirmedWrite | AwaitCaches | CachesState
+    | RetireNames | UnconfirmedWrite | AwaitCaches | CachesState | HeldWrite | CloseFiles
     | FetchSetting | SettingValue | ChangeSetting | FetchMarks | Marks
     | FetchUsage | UsageResponse | CheckQuota | FetchRole | RoleState | ChangeRole | WriteMirrored
     | SnapshotAlias | ReviseSnapshots | SnapshotImport | ReleaseChunks | ChunkNeeds | ReviewAnchors

@@ -154,6 +154,10 @@ class UnconfirmedWrite(WriteResponse, frozen=True, tag=274):
     """The result of a `RetireNames` that another client's cache may not reflect yet."""
 
 
+class HeldWrite(WriteResponse, frozen=True, tag=350):
+    """The result of a write to an open file of a watched tree. The client must send `CloseFiles` later."""
+
+
 class Put(VolumeRequest[WriteResponse], frozen=True, tag=31):
     """A request to set `key`. The value is the frame's payload, or is already durable in `extents`."""
 
@@ -967,7 +971,16 @@ class ListSubscriptions(VolumeRequest[SubscriptionStates], frozen=True, tag=346)
     """A request for all subscriptions of the volume."""
 
 
-FeedChangeOp = Subscribe | Unsubscribe | ConfirmFeed | RestartFeed
+CLOSED_FILES_MAX = 1_000
+
+
+class CloseFiles(VolumeRequest[WriteResponse], frozen=True, tag=351):
+    """A notice that files are closed, each as its inode number, a writer's ID and its last sequence."""
+
+    files: tuple[tuple[int, int, int], ...]
+
+
+FeedChangeOp = Subscribe | Unsubscribe | ConfirmFeed | RestartFeed | CloseFiles
 
 VolumeOp = (
     Put

@@ -40,7 +40,7 @@ CLIENTS = "FetchAccessKey FetchAdmission FetchAuditTrail FetchDeleteLogging Prev
 EDITORS = "CreateVolume FlattenVolume SetBucketSetting"
 EDITORS_AND_NODES = """
     Put Delete WriteMany Restore Grant SnapshotCreate SnapshotClone AppendFragment HoldChanges ChangeKeys
-    RetireNames JoinKeys SkipSequences ChangeSetting ChangeVersions StageSlice AppendStaged
+    RetireNames JoinKeys SkipSequences ChangeSetting ChangeVersions StageSlice AppendStaged CloseFiles
 """
 WRITERS = "ChangeArchive RecordArchiveCheck DeleteVolume ChangePolicy SetSchedule NoteBackupRun FetchWebhooks"
 WRITERS_AND_NODES = """
@@ -72,7 +72,7 @@ RESPONSES = """
     SnapshotRecords Granted VolumeStatsResponse ChangePage KeyVersions ChunkReports View Volumes
     TransactResponse JoinResponse ControlSnapshot Status Events Credentials Durability Vitals Schedules
     UsageResponse SettingValue Marks
-    WatchResponse UnconfirmedWrite CachesState AccessKeyView DiskAdded
+    WatchResponse UnconfirmedWrite HeldWrite CachesState AccessKeyView DiskAdded
     ExpiryStates Mirrors PeerAccess RoleState SiteState MirrorSettings KeyScopes
     DiskWarnings CertificateAccess AuditTrail DeleteLogging PolicyPreview CredentialRotated
     DiskRemoval DiskDependents BucketSettings Archives Webhooks
