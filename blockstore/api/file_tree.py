@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 
 from blockstore.api.volumes.quotas import QuotaVolume
-from blockstore.api.volumes.volume import ignore_progress
+from blockstore.api.volumes.volume import WatchableVolume, ignore_progress
 from blockstore.arguments.boundary import check_methods
 from blockstore.arguments.sizes import Size, to_size_bytes
 from blockstore.client.history import SnapshotSelector
@@ -21,6 +21,7 @@ from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import SnapshotRecord, VolumeView
 from blockstore.config import OPERATION_SECONDS
+from blockstore.errors import InvalidRequest
 from blockstore.models.object_history import MissingRestoreResult, Restored
 from blockstore.models.tree import AnyPath, path_text
 from blockstore.models.tree_acls import effective_xattrs
@@ -56,9 +57,14 @@ from blockstore.trees.rollback import OnRestored, roll_back
 from blockstore.trees.walking import TreeWalker
 
 
+def check_live(record: SnapshotRecord | None) -> None:
+    if record is not None:
+        raise InvalidRequest(f"Snapshot {record.name!r} never changes. Watch the file tree itself.")
+
+
 @public("blockstore.aio")
 @check_methods
-class FileTree(QuotaVolume["FileTree"]):
+class FileTree(WatchableVolume["FileTree"], QuotaVolume["FileTree"]):
     """A POSIX-style file system with directories, files and links.
 
     Get one from `Store.file_tree` or `Store.create_file_tree`. The methods `snapshot` and `at` return a
@@ -88,6 +94,9 @@ class FileTree(QuotaVolume["FileTree"]):
     def name(self) -> str:
         """The name of the file tree."""
         return self._view.name
+
+    def _check_watchable(self) -> None:
+        check_live(self._record)
 
     def _for_user(self, who: PosixUser | None) -> FileTree:
         """Make this new handle show what a mount shows to `who`, if given, and return it."""

@@ -7,10 +7,12 @@ import io
 import os
 from collections import deque
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from typing import Any, Protocol
 
 from blockstore.api import file_tree as async_tree
 from blockstore.arguments.buffers import view_data
+from blockstore.errors import BlockStoreError
 from blockstore.models.tree import FILE_BYTES_MAX, AnyPath, path_text
 from blockstore.models.tree_rules import refuse
 from blockstore.runtime.machine.reentrancy import run_call, try_defer_close
@@ -111,7 +113,11 @@ class TreeIO(io.RawIOBase):
     def close(self) -> None:
         if not self.closed and not try_defer_close(self.close):
             try:
+                is_held = self.writable() and run_call(self._tree._names.writers.end, self._ino)
                 if run_call(self._tree._names.close, self._ino):
                     self._run(lambda file: file._clear())
+                if is_held:
+                    with suppress(BlockStoreError):  # The store may be closed, and the data is durable.
+                        self._run(lambda file: file._send_closes())
             finally:
                 super().close()

@@ -11,8 +11,11 @@ import msgspec
 from blockstore.codec.decode_errors import MALFORMED
 from blockstore.codec.messages import FEED_KEYS, SubscriptionState
 from blockstore.errors import Corrupt, InvalidRequest
+from blockstore.ids import KiB
 
-ADDED, CHANGED, REMOVED, ATTRIBUTES = range(4)
+ADDED, CHANGED, REMOVED, ATTRIBUTES, LINKED = range(5)
+CLOSED, SILENT, OVERDUE = range(3)
+CURSOR_BYTES_MAX: Final = 8 * KiB
 NO_VERSION, NULL_VERSION = 0, -1
 
 TEMPORARY: Final = "~"
@@ -36,20 +39,70 @@ class FeedEntry(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_def
     is_unlisted: bool = False  # The subscription's listing may skip the previous state.
 
 
+class TreeEntry(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True):
+    """One change of a file tree. Inodes have only their integers.
+
+    LINKED and REMOVED change what a name refers to. The other kinds concern the inode at `key`.
+    """
+
+    kind: int
+    key: bytes
+    sequence: int
+    time: float
+    inode: bytes = b""  # Empty for a removal.
+    old: bytes = b""  # The directory entry that is removed or replaced.
+    state: int = (
+        CLOSED  # SILENT if there is nothing to report at `key`, because the file is open or the same.
+    )
+    is_reference: bool = False  # The directory entry only refers to the inode.
+    is_empty: bool = False  # The directory is new.
+    source: bytes = b""  # The key that a rename has deleted.
+    moved: bytes = b""  # The directory entry that it held.
+    unfinished: tuple[
+        int, ...
+    ] = ()  # For a directory, the open files that later entries will report as added.
+
+
+class HeldFile(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A file that has not been reported as closed since its last write."""
+
+    ino: int
+    key: bytes
+    inode: bytes
+    since: float  # The Unix time of the first write that is not reported.
+    writers: tuple[tuple[int, int], ...]  # IDs, each with the sequence of its last write.
+    is_new: bool  # It has not been reported under its present name.
+    was_closed: bool = False  # A writer has closed it since the last write.
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether it has writes that are not reported."""
+        return bool(self.writers)
+
+
 class StoredFeeds(msgspec.Struct, frozen=True, array_like=True):
     """What a checkpoint head stores."""
 
     subscriptions: tuple[SubscriptionState, ...]
     n_dead: int
+    held: tuple[HeldFile, ...] | None = None  # None unless the volume is a file tree.
 
 
 encode_feed = msgspec.msgpack.Encoder().encode
 _decode_entry = msgspec.msgpack.Decoder(FeedEntry).decode
+_decode_tree_entry = msgspec.msgpack.Decoder(TreeEntry).decode
 
 
 def decode_feed_entry(packed: bytes) -> FeedEntry:
     try:
         return _decode_entry(packed)
+    except MALFORMED as error:
+        raise Corrupt("An entry of a subscription", str(error)) from None
+
+
+def decode_tree_entry(packed: bytes) -> TreeEntry:
+    try:
+        return _decode_tree_entry(packed)
     except MALFORMED as error:
         raise Corrupt("An entry of a subscription", str(error)) from None
 

@@ -15,16 +15,18 @@ from blockstore.feeds.cursor import ChangeSource, FeedCursor, FeedOptions, check
 from blockstore.feeds.objects import ObjectChanges
 from blockstore.models.bucket import prefix_key
 from blockstore.models.feed import Subscription, subscription_of
+lazy from blockstore.feeds.tree_paths import encode_directory
+lazy from blockstore.feeds.trees import TreeChanges
 
 
 def find_source(kind: str) -> Callable[[], ChangeSource]:
     """Return the factory of change sources for a kind of volume."""
-    return ObjectChanges
+    return TreeChanges if kind == "tree" else ObjectChanges
 
 
 def encode_prefix(kind: str, prefix: str) -> bytes:
     """Return the prefix as a subscription of that kind of volume stores it."""
-    return prefix_key(prefix)
+    return encode_directory(prefix) if kind == "tree" else prefix_key(prefix)
 
 
 def new_cursor(
@@ -55,11 +57,20 @@ def new_cursor(
 
 
 async def create(
-    session: VolumeSession, name: str, prefix: str, existing: bool, consumer: str, timeout: TimeLimit
+    session: VolumeSession,
+    name: str,
+    prefix: str,
+    existing: bool,
+    consumer: str,
+    timeout: TimeLimit,
+    kind: str = "bucket",
 ) -> None:
     check_subscription_name(name)
     await subscribe(
-        session, SubscriptionSpec(name, prefix_key(prefix), consumer), 0 if existing else None, timeout
+        session,
+        SubscriptionSpec(name, encode_prefix(kind, prefix), consumer),
+        0 if existing else None,
+        timeout,
     )
 
 

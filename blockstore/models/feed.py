@@ -48,8 +48,8 @@ class FeedChange:
         was: The previous path of a rename. Otherwise None.
         is_directory: True if the path is a directory.
         is_closed: False if the file's writer has not closed it for five minutes.
-        stat: In a file tree, the status after the change. None after a removal, and for a renamed directory
-            or hard link.
+        stat: In a file tree, the status after the change. None if the path was removed, and sometimes for a
+            directory or hard link that is gone by now.
     """
 
     __slots__ = ("_receipt", "_volume", "info", "kind", "name", "sequence", "time", "version_id")
@@ -89,6 +89,15 @@ class FeedChange:
 
     def __repr__(self) -> str:
         return f"<FeedChange {self.kind} {self.name!r} at sequence {self.sequence}>"
+
+
+class TreeFeedChange(FeedChange):
+    """A change of a file tree. A bucket's changes do not pay for its attributes."""
+
+    @property
+    def id(self) -> str:
+        """One write can remove a path and add it again, so the kind is part of the ID."""
+        return f"{self._volume}-{self.sequence}-{self.kind}-{self.name}"
 
 
 @public("blockstore")

@@ -24,7 +24,7 @@ import errno
 import os
 import stat
 import struct
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import PurePosixPath
 from typing import Final, NamedTuple, Protocol, runtime_checkable
 
@@ -76,6 +76,7 @@ regular file, it is 0 or the mark of its origin (`copy_origin.py`).
 """
 
 _NUMBERS = struct.Struct("<12q")
+INODE_NUMBERS_BYTES: Final = _NUMBERS.size
 
 TIME_MAX: Final = 2**63 - 1
 """In the year 2262."""
@@ -145,6 +146,13 @@ def decode_inode(meta: bytes, where: str) -> Inode:
     return Inode._make((*numbers, xattrs, version == VERSION_WITH_BLOCKS))
 
 
+def decode_numbers(numbers: bytes) -> Inode:
+    """Decode an inode of which only the integers are stored, as in a subscription's log."""
+    if len(numbers) != INODE_NUMBERS_BYTES:
+        raise Corrupt("An inode of a subscription", f"{len(numbers)} bytes instead of {INODE_NUMBERS_BYTES}")
+    return Inode(*_NUMBERS.unpack(numbers))
+
+
 def reference_entry(inode: Inode) -> Inode:
     """Return the directory entry that refers to an inode stored under `i`."""
     return Inode(inode.ino, stat.S_IFMT(inode.mode), links=0)
@@ -203,6 +211,20 @@ def block_key(data: int, span: int, block: int) -> bytes:
 def orphan_key(ino: int) -> bytes:
     """Return the key that marks an inode as orphaned."""
     return b"g" + ino.to_bytes(8, "big")
+
+
+def open_mark(ino: int, writer: int) -> bytes:
+    """Return the key whose condition marks a write to an open file. The key never exists.
+
+    A writer's ID is the sequence of its first held write, or 0 before that.
+    """
+    return b"o" + ino.to_bytes(8, "big") + (writer.to_bytes(8, "big") if writer else b"")
+
+
+def find_open_files(conditions: Iterable[tuple[bytes, int]]) -> dict[int, int]:
+    """Return the writer of each inode that a change's conditions mark as open."""
+    marks = (key for key, _ in conditions if key.startswith(b"o"))
+    return {int.from_bytes(key[1:9], "big"): int.from_bytes(key[9:17], "big") for key in marks}
 
 
 def hold_prefix(ino: int) -> bytes:

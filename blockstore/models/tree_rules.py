@@ -14,7 +14,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple, NoReturn
 
 import msgspec
@@ -103,6 +103,10 @@ class TreeTransaction(msgspec.Struct):
     """
     is_unconfirmed: bool = False
     """Set by the commit if another mount may still resolve such a name."""
+    open_files: tuple[tuple[int, int], ...] = ()
+    """The changed files that are still open, each with its writer (`trees/open_writers.py`)."""
+    on_held: Callable[[Sequence[tuple[int, int]], int], None] | None = None
+    """Called with the commit's sequence if the owner waits for these files to be closed."""
 
     def rely_on(self, spot: ResolvedPath) -> None:
         """Require that the entries along the path are unchanged."""

@@ -16,6 +16,7 @@ from blockstore.client.reads.location_cache import KeyDependencies
 from blockstore.models.tree import FIRST_INO, RANGE_NUMBERS, Inode
 from blockstore.runtime.machine.reentrancy import new_client_lock
 from blockstore.trees.locks import ALWAYS, OBSERVED_LOCKS_MAX, HeldLock, ObservedRenewals
+from blockstore.trees.open_writers import OpenWriters
 
 CACHE_ENTRIES_MAX = 100_000
 ORPHAN_HOLD_SECONDS = 6 * 86_400
@@ -42,6 +43,7 @@ class TreeClientState:
         """Inodes of directories."""
         self.open: Counter[int] = Counter()
         """The number of open handles for each inode."""
+        self.writers = OpenWriters()
         self.moved: dict[int, bytes] = {}
         """The new keys of open files that this client has renamed."""
         self.orphans: dict[int, float] = {}

@@ -56,6 +56,7 @@ class TreeFile:
         """Create a handle. `known` shares the write cache of earlier handles for the same file."""
         self._tree, self.path, self._home, self._ino = tree, path, home, ino
         self._data = 0  # The data number of the content that this handle reads, once it has seen one.
+        self._is_writer = False  # Whether the handle counts among the `OpenWriters`.
         self._write_cache = deque[FileWriteCache](maxlen=1) if known is None else known
 
     @property
@@ -183,7 +184,8 @@ class TreeFile:
     async def _locate(self, timeout: TimeLimit) -> OpenFileLocation:
         """Return the file's location and the guards that a write to it needs."""
         await ensure_upgraded(self._tree, timeout)
-        return OpenFileLocation(self._home, self._ino, self.path, self._tree.names.guards())
+        names = self._tree.names
+        return OpenFileLocation(self._home, self._ino, self.path, names.guards(), writers=names.writers)
 
     async def truncate(self, size: Size, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
         """Set the size of the file to `size` bytes. If the file grows, the new range reads as zeros."""
@@ -219,8 +221,15 @@ class TreeFile:
 
     async def close(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
         """Close the file. If it was removed while open, closing the last handle deletes its data."""
+        was_writer, self._is_writer = self._is_writer, False
+        is_held = was_writer and self._tree.names.writers.end(self._ino)
         if self._tree.names.close(self._ino):
             await self._clear(timeout=timeout)
+        if is_held:
+            await self._send_closes(timeout=timeout)
+
+    async def _send_closes(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
+        await self._tree.names.writers.send_closes(self._session, timeout)
 
     async def _clear(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
         """Release the file, which is unlinked and closed. Its data is deleted unless a mount holds it."""

@@ -138,8 +138,16 @@ async def open_path(tree: TreeContext, path: AnyPath, flags: int, mode: int, tim
     wants_write = flags & os.O_ACCMODE != os.O_RDONLY
     if wants_write or flags & os.O_CREAT:
         check_writable(tree)
-    if flags & os.O_CREAT:
-        await _create_empty_file(tree, path, mode, timeout, exclusive=bool(flags & os.O_EXCL))
+    exclusive, number = bool(flags & os.O_EXCL), 0
+    if flags & os.O_CREAT and (exclusive or (await resolve_path(tree, path, timeout)).inode is None):
+        number = await allocate_number(tree, timeout)
+    with tree.names.writers.opening(number, is_writer=bool(number) and wants_write):
+        if number:
+            await _create_empty_file(tree, path, number, mode, timeout, exclusive=exclusive)
+        return await _open_existing(tree, path, flags, timeout)
+
+
+async def _open_existing(tree: TreeContext, path: str, flags: int, timeout: TimeLimit) -> TreeFile:
     arrival, inode = await resolve_existing(tree, path, timeout)
     if inode.is_directory:
         refuse(errno.EISDIR, path)
@@ -147,24 +155,25 @@ async def open_path(tree: TreeContext, path: AnyPath, flags: int, mode: int, tim
     check_access(inode, tree.who, access, path)
     file = TreeFile(tree, path, arrival.spot.inode_key, inode.ino)
     tree.names.begin(inode.ino)
-    if flags & os.O_TRUNC and wants_write and inode.size:
-        await file.truncate(0, timeout=timeout)
+    if access & WRITE:
+        with tree.names.writers.opening(inode.ino, is_writer=True):
+            if flags & os.O_TRUNC and inode.size:
+                await file.truncate(0, timeout=timeout)
+            tree.names.writers.begin(inode.ino)
+            file._is_writer = True
     return file
 
 
 async def _create_empty_file(
-    tree: TreeContext, path: AnyPath, mode: int, timeout: TimeLimit, *, exclusive: bool
+    tree: TreeContext, path: AnyPath, number: int, mode: int, timeout: TimeLimit, *, exclusive: bool
 ) -> None:
-    """Create an empty file unless the path exists."""
-    if not exclusive and (await resolve_path(tree, path, timeout)).inode is not None:
-        return
-    number = await allocate_number(tree, timeout)
+    """Create an empty file with the inode `number`, unless the path exists."""
 
     async def judge() -> TreeTransaction | None:
         spot, now = await resolve_path(tree, path, timeout, follow=not exclusive), time.time_ns()
         if spot.inode is not None and not exclusive:
             return None
         inode = rules.new_inode(spot, tree.who, number, stat.S_IFREG | (mode & 0o7777), now)
-        return rules.create(spot, tree.who, inode, b"", now)
+        return tree.names.writers.mark(rules.create(spot, tree.who, inode, b"", now), (number,))
 
     await apply_change(tree, judge, timeout)

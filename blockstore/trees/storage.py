@@ -16,9 +16,11 @@ from blockstore.client.session import RewriteBudget, VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.messages import (
+    ANY,
     AwaitCaches,
     ChangeKeys,
     Extent,
+    HeldWrite,
     KeyMutation,
     ListKeys,
     RetireNames,
@@ -27,7 +29,15 @@ from blockstore.codec.messages import (
 from blockstore.config import BATCH_BYTES_MAX, CACHE_LEASE_SECONDS, INLINE_BYTES_MAX
 from blockstore.errors import BlockStoreError, NotFound, PreconditionFailed, StaleEpoch
 from blockstore.models.bucket import is_missing_object
-from blockstore.models.tree import BLOCK_BYTES, FILE_BYTES_MAX, SPAN_BYTES, Inode, span_key, span_prefix
+from blockstore.models.tree import (
+    BLOCK_BYTES,
+    FILE_BYTES_MAX,
+    SPAN_BYTES,
+    Inode,
+    open_mark,
+    span_key,
+    span_prefix,
+)
 from blockstore.models.tree_rules import TreeTransaction, refuse
 
 SPANS_PER_REQUEST = 16
@@ -58,6 +68,7 @@ async def commit(session: VolumeSession, change: TreeTransaction, timeout: TimeL
         elif value:
             payload.append(value)
             free_bytes -= len(value)
+    conditions = (*change.conditions.items(), *((open_mark(*file), ANY) for file in change.open_files))
     with session.upload():
         while True:
             written = await _write_large(session, list(large.values()), timeout)
@@ -82,13 +93,15 @@ async def commit(session: VolumeSession, change: TreeTransaction, timeout: TimeL
                         mutation.numbers,
                     )
                 )
-            message = kind(tuple(mutations), tuple(change.conditions.items()), tuple(change.bounds))
+            message = kind(tuple(mutations), conditions, tuple(change.bounds))
             try:
                 response = await session.request(message, timeout, payload)
             except StaleEpoch as error:
                 refusals.add(written, error)
             else:
                 change.is_unconfirmed = type(response) is UnconfirmedWrite
+                if type(response) is HeldWrite and change.on_held is not None:
+                    change.on_held(change.open_files, response.sequence)
                 return response.sequence
 
 

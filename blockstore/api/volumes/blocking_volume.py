@@ -170,6 +170,9 @@ class BlockingWatchableVolume[SnapshotT](BlockingVolumeBase[SnapshotT]):
     def _run[T](self, work: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
         raise NotImplementedError
 
+    def _check_watchable(self) -> None:
+        """Raise `InvalidRequest` if this object shows a snapshot."""
+
     @documented_by(async_volume.WatchableVolume.watch)
     def watch(
         self,
@@ -183,6 +186,7 @@ class BlockingWatchableVolume[SnapshotT](BlockingVolumeBase[SnapshotT]):
         idle_timeout: float | None = None,
         timeout: TimeLimit = OPERATION_SECONDS,
     ) -> BlockingFeed:
+        self._check_watchable()
         arguments = prefix, subscription, existing, since, confirm, catch_up, idle_timeout, timeout
         cursor = new_cursor(self._view.kind, *arguments)
         return BlockingFeed(lambda work: self._run(lambda volume: work(volume._session)), cursor)

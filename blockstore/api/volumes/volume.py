@@ -207,6 +207,9 @@ class VolumeBase[SnapshotT]:
 class WatchableVolume[SnapshotT](VolumeBase[SnapshotT]):
     """The methods for the changes of a bucket or a file tree."""
 
+    def _check_watchable(self) -> None:
+        """Raise `InvalidRequest` if this object shows a snapshot."""
+
     def watch(
         self,
         prefix: str = "",
@@ -225,14 +228,15 @@ class WatchableVolume[SnapshotT](VolumeBase[SnapshotT]):
         delivered again. After a crash, so are those of about the last second.
 
         Args:
-            prefix: Report only the names with this prefix.
+            prefix: Report only the names with this prefix. In a file tree, it is a directory's path.
             subscription: The name under which the store keeps the position and the backlog. It is created if
                 necessary. Without one, the watch ends when it is closed or not read for ten minutes.
             existing: Begin a new subscription by reporting what exists as added. This is the default if the
                 subscription has a name.
-            since: Like `existing`, but report only what has a later sequence number.
+            since: Like `existing`, but a bucket reports only what has a later sequence number.
             confirm: If False, only `FeedChange.confirm` confirms a change. Use this for pools and batches.
-            catch_up: Instead of raising `FeedOverflow`, report what was written since as added.
+            catch_up: Instead of raising `FeedOverflow`, report what was written since as added. A file tree
+                reports everything.
             idle_timeout: End the iteration after this many seconds without a change.
             timeout: The time limit in seconds for each request, including retries.
 
@@ -241,6 +245,7 @@ class WatchableVolume[SnapshotT](VolumeBase[SnapshotT]):
             InvalidRequest: The subscription exists with another prefix.
             ReadOnlyVolume: The volume is a mirror, or its changes now happen in another store.
         """
+        self._check_watchable()
         arguments = prefix, subscription, existing, since, confirm, catch_up, idle_timeout, timeout
         return Feed(self._session, subscriptions.new_cursor(self._view.kind, *arguments))
 
@@ -264,7 +269,9 @@ class WatchableVolume[SnapshotT](VolumeBase[SnapshotT]):
         Raises:
             AlreadyExists: The name is in use.
         """
-        await subscriptions.create(self._session, name, prefix, existing, consumer or "", timeout)
+        await subscriptions.create(
+            self._session, name, prefix, existing, consumer or "", timeout, self._view.kind
+        )
 
     async def subscriptions(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> list[Subscription]:
         """List the subscriptions with their backlogs, sorted by name."""

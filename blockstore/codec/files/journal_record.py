@@ -412,7 +412,13 @@ class YieldFeed(_Record, frozen=True, tag=348):
     started: int
 
 
-FeedStep = FeedChangeOp | YieldFeed
+class ReportOverdue(_Record, frozen=True, tag=352):
+    """The owner's step that logs the open files whose unreported writes began by this Unix time."""
+
+    before: float
+
+
+FeedStep = FeedChangeOp | YieldFeed | ReportOverdue
 
 
 class FeedRecord(_Record, frozen=True, tag=72):
@@ -422,6 +428,7 @@ class FeedRecord(_Record, frozen=True, tag=72):
     settled: int
     step: FeedStep
     time: float
+    is_tree: bool = False
 
 
 class AuditStamp(_Record, frozen=True):

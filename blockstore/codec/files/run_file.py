@@ -52,6 +52,7 @@ from blockstore.codec.messages import (
     Extent,
     Failed,
     Granted,
+    HeldWrite,
     Mark,
     Ok,
     Placement,
@@ -92,7 +93,7 @@ class StoredVersion(msgspec.Struct, frozen=True, array_like=True, gc=False):
     stamp: bytes = b""  # `codec/versions.py`. The field is stored only if it is not empty.
 
 
-Result = Ok | Failed | WriteResponse | SnapshotRecord | Granted
+Result = Ok | Failed | WriteResponse | HeldWrite | SnapshotRecord | Granted
 """The result of an applied request, remembered so that a retry gets the same response."""
 
 
@@ -103,7 +104,7 @@ class StoredFailure(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=
     fields: tuple[str | int, ...]
 
 
-StoredResult = Ok | StoredFailure | WriteResponse | SnapshotRecord | Granted
+StoredResult = Ok | StoredFailure | WriteResponse | HeldWrite | SnapshotRecord | Granted
 
 
 class StoredSession(msgspec.Struct, frozen=True, array_like=True, gc=False):

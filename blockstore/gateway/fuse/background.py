@@ -181,6 +181,19 @@ class MountBackgroundTasks:
         if failed is not None:
             raise failed
 
+    async def announce_closes(self) -> None:
+        """Notify a watched tree's owner of closed files, until cancelled."""
+        while True:
+            is_due = trio.Event()
+            self._state.tree.names.writers.on_due = is_due.set
+            await self._send_closes()
+            await is_due.wait()
+
+    async def _send_closes(self) -> None:
+        await self._state.tree.names.writers.send_closes(
+            self._state.tree.session, TIMEOUT_SECONDS, self._state.access.batches.drain
+        )
+
     async def maintain_orphans(self) -> None:
         """Periodically renew this mount's holds. A writable mount also deletes dead clients' orphans."""
         while True:
@@ -197,6 +210,9 @@ class MountBackgroundTasks:
         if not (self._state.is_alone or self._state.access.at):
             await self._name_expiry.close()
         await self.lease_driver.end()
+        for handle in self._state.handles.values():  # the kernel drops the RELEASE requests that it still has
+            handle.end_writing()
+        await self._send_closes()
         for file in list(self._state.files):
             if file.node.access.holds.may_hold(file.node):
                 with suppress(BlockStoreError):  # otherwise another mount deletes it after a week

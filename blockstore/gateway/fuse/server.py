@@ -95,6 +95,7 @@ def start_background_tasks(
     if not mounted.is_fixed:
         nursery.start_soon(background.lease_driver.run)
         nursery.start_soon(mounted.access.batches.run)
+        nursery.start_soon(background.announce_closes)
 
 
 async def finish_mount(mounted: MountState, background: MountBackgroundTasks, locks: LockHandlers) -> None:

@@ -85,7 +85,17 @@ class PageDrops:
 class FuseFileHandle:
     """An open file description."""
 
-    __slots__ = ("_data_number", "error_code", "file", "flags", "has_written", "kernel_id", "node", "reader")
+    __slots__ = (
+        "_data_number",
+        "_written_ino",
+        "error_code",
+        "file",
+        "flags",
+        "has_written",
+        "kernel_id",
+        "node",
+        "reader",
+    )
 
     def __init__(self, node: FuseNode, file: OpenFile[FuseNode], flags: int, kernel_id: int = 0) -> None:
         self.node, self.file, self.flags = node, file, flags
@@ -96,6 +106,15 @@ class FuseFileHandle:
         self.error_code = 0
         """The errno of every close and fsync after pages of a memory mapping were lost."""
         self._data_number = 0
+        self._written_ino = node.ino if self.is_writable else 0  # A deferred file's number can change.
+        if self._written_ino:
+            node.access.tree.names.writers.begin(self._written_ino)
+
+    def end_writing(self) -> None:
+        """Let subscriptions report the file, unless it has another writer."""
+        if self._written_ino:
+            self.node.access.tree.names.writers.end(self._written_ino)
+            self._written_ino = 0
 
     def pin_content(self) -> None:
         """Restrict the handle to the file's current content, so that a reader gets only one version."""

@@ -47,6 +47,7 @@ from blockstore.models.tree_blocks import (
 from blockstore.models.tree_rules import TreeTransaction, refuse
 from blockstore.trees.content.in_place import fetch_layout, plan_in_place, plan_merge, plan_more_blocks
 from blockstore.trees.content.reading import read_previous
+from blockstore.trees.open_writers import OpenWriters
 from blockstore.trees.storage import (
     check_size,
     commit,
@@ -72,6 +73,14 @@ class OpenFileLocation(NamedTuple):
     guards: Sequence[tuple[bytes, int, int, int]] = ()  # Conditions that are added to every commit.
     in_place: bool = False  # Overwrites must not increase the tree's usage, even if that is slower.
     may_merge: bool = True  # A write may rewrite its span in order to free space.
+    writers: OpenWriters | None = None
+
+    def mark(self, change: TreeTransaction) -> TreeTransaction:
+        """Mark a change as partial if the file is open for writing, and return it."""
+        return change if self.writers is None else self.writers.mark(change, (self.ino,))
+
+    def new_change(self) -> TreeTransaction:
+        return self.mark(TreeTransaction(bounds=[*self.guards]))
 
 
 class FileWriteCache:
@@ -216,7 +225,7 @@ async def _write_batch(
         previous |= await read_previous(session, location, cache.heads, to_read, timeout)
     written = tree_blocks.write(location, plans, previous, now, is_exclusive=cache.is_alone)
     written.change.bounds += file.guards
-    cache.note(await commit(session, written.change, timeout), written, plans)
+    cache.note(await commit(session, file.mark(written.change), timeout), written, plans)
     for plan in plans:
         del pending[plan.span]
 
@@ -304,7 +313,7 @@ async def extend_file(
 ) -> bool:
     """Make the file at least `size` bytes long. Return False after a conflict."""
     [looked] = await session.look_up_many([file.storage_key], [(0, 0)], 0, timeout, 1, want_meta=True)
-    location, change = decode_inode_location(file, looked), TreeTransaction(bounds=[*file.guards])
+    location, change = decode_inode_location(file, looked), file.new_change()
     change.take(location.key, location.key, (), location.sequence, _resized(location.inode, size, now))
     return size <= location.inode.size or bool(await try_commit(session, change, timeout))
 
@@ -321,7 +330,7 @@ async def _truncate(
         await _truncate_spans(session, file, location, size, now, timeout)
         return
     assert looked is not None
-    change, new = TreeTransaction(bounds=[*file.guards]), _resized(location.inode, size, now)
+    change, new = file.new_change(), _resized(location.inode, size, now)
     if size < location.inode.size:
         change.put(location.key, new, await fetch_value(session, looked, timeout), location.sequence)
     else:
@@ -352,13 +361,13 @@ async def _truncate_spans(
     last, offset = divmod(size, SPAN_BYTES)
     heads = await _list_heads(session, location.inode.data, last, timeout)
     last_head = heads.pop(last, SpanHead()) if offset or not last else SpanHead()
-    change = TreeTransaction(bounds=[*file.guards])
+    change = file.new_change()
     for span in sorted(heads, reverse=True):
         if len(change.mutations) + heads[span].bits.bit_count() > tree_blocks.CHANGE_KEYS_MAX:
             shrunk = _resized(location.inode, min(location.inode.size, (span + 1) * SPAN_BYTES), now)
             change.take(location.key, location.key, (), location.sequence, shrunk)
             location = InodeLocation(location.key, shrunk, await commit(session, change, timeout))
-            change = TreeTransaction(bounds=[*file.guards])
+            change = file.new_change()
         tree_blocks.drop_span(change, location.inode.data, span, heads[span])
     new = _resized(location.inode, size, now)
     if not last or last_head.sequence != ABSENT:
@@ -423,7 +432,8 @@ async def punch_hole(
     number, mode = inode.data, inode.mode
     heads = list((await _list_heads(session, number, first, timeout, last)).items())
     while heads:
-        change = TreeTransaction(bounds=[*file.guards, (file.storage_key, DATA, number, number)])
+        change = file.new_change()
+        change.bounds.append((file.storage_key, DATA, number, number))
         while heads and len(change.mutations) + heads[-1][1].bits.bit_count() < tree_blocks.CHANGE_KEYS_MAX:
             tree_blocks.drop_span(change, number, *heads.pop())
         change.take(

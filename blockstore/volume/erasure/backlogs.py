@@ -1,7 +1,7 @@
 """The survey of the subscriptions whose backlogs have deleted names or metadata. This module is pure.
 
 A log has every change of its keys. An entry therefore is outdated only if it is a removal, if its key occurs
-again, or if the log has ended.
+again, or if the log has ended. A tree's entries have no extended attributes, so only their names count.
 """
 
 from __future__ import annotations
@@ -29,6 +29,11 @@ class BacklogSurvey:
         """Add the next key of the logs."""
         each, version = self._feeds.find_owner(key), decode_version(newest)
         if each is None or each.spec.name in self._names or version.sequence > self._at:
+            return
+        if self._feeds.tree is not None:
+            change = feed.decode_tree_entry(version.meta or b"")
+            if change.kind == feed.REMOVED or change.source or each.lost_after is not None:
+                self._names.add(each.spec.name)
             return
         entry, seen = feed.decode_feed_entry(version.meta or b""), self._seen[each.spec.name]
         if (

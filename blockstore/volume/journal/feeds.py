@@ -7,18 +7,26 @@ they leave the memtable at once, and the runs with the next merge.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final, assert_never
 
 from msgspec.structs import replace
 
 from blockstore.codec import feed
-from blockstore.codec.feed import FeedEntry, StoredFeeds, log_key
-from blockstore.codec.files.journal_record import FeedStep, YieldFeed
+from blockstore.codec.feed import FeedEntry, StoredFeeds, TreeEntry, log_key
+from blockstore.codec.files.journal_record import FeedStep, ReportOverdue, YieldFeed
 from blockstore.codec.files.run_file import StoredVersion
-from blockstore.codec.messages import ConfirmFeed, RestartFeed, Subscribe, SubscriptionState, Unsubscribe
+from blockstore.codec.messages import (
+    CloseFiles,
+    ConfirmFeed,
+    RestartFeed,
+    Subscribe,
+    SubscriptionState,
+    Unsubscribe,
+)
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound
 from blockstore.ids import GiB
+from blockstore.volume.journal.tree_log import RecordOrigin, TreeLog, is_logged_key
 from blockstore.volume.lsm.versioned_map import VersionedMap
 from blockstore.volume.versions.changes import stamp_of
 
@@ -34,11 +42,13 @@ class Feeds:
         self.by_name = {each.spec.name: each for each in stored.subscriptions} if stored else {}
         self.n_dead = stored.n_dead if stored else 0
         """An estimate of the dead entries in the runs."""
+        self.tree = None if stored is None or stored.held is None else TreeLog(stored.held)
         self.on_change: Callable[[], None] | None = None
         """Called when a reader may have something new to receive."""
 
     def to_stored(self) -> StoredFeeds:
-        return StoredFeeds(tuple(self.by_name.values()), self.n_dead)
+        held = None if self.tree is None else tuple(self.tree.held.values())
+        return StoredFeeds(tuple(self.by_name.values()), self.n_dead, held)
 
     def find(self, name: str) -> SubscriptionState:
         if (subscription := self.by_name.get(name)) is None:
@@ -64,6 +74,10 @@ class Feeds:
 
         A tombstone's stamp is that of its delete marker, if it has one.
         """
+        if self.tree is not None:
+            if is_logged_key(key):
+                self.tree.note(key, keys.find(key), new, keeps_content=keeps_content)
+            return
         entry, packed, old = None, b"", None
         for each in self.by_name.values():
             if each.lost_after is not None or not key.startswith(each.spec.prefix):
@@ -78,6 +92,23 @@ class Feeds:
                 )
             else:
                 self.append(keys, each, packed, new.sequence, time)
+
+    def log_tree_record(self, keys: VersionedMap, origin: RecordOrigin) -> bool:
+        """Log the changes of a tree's record. Return True if its writer must close a file explicitly."""
+        assert self.tree is not None
+        self._append_to_all(keys, self.tree.finish_record(origin))
+        is_held = not self.tree.held.keys().isdisjoint(origin.open_files)
+        if is_held and self.on_change is not None:
+            self.on_change()
+        return is_held
+
+    def _append_to_all(self, keys: VersionedMap, entries: Iterable[TreeEntry]) -> None:
+        """Add a tree's entries to every log, because only consumers know paths."""
+        for entry in entries:
+            packed = feed.encode_feed(entry)
+            for each in self.by_name.values():
+                if each.lost_after is None:
+                    self.append(keys, each, packed, entry.sequence, entry.time)
 
     def append(
         self, keys: VersionedMap, each: SubscriptionState, packed: bytes, sequence: int, time: float
@@ -95,6 +126,8 @@ class Feeds:
         """Tell every consumer that any key may have changed without an entry."""
         for each in self.by_name.values():
             self._set(replace(each, lost_after=0))
+        if self.tree is not None:
+            self.tree.held.clear()
 
     def _set(self, subscription: SubscriptionState) -> None:
         self.by_name[subscription.spec.name] = subscription
@@ -103,10 +136,18 @@ class Feeds:
 
     # --- steps
 
-    def apply(self, keys: VersionedMap, step: FeedStep, sequence: int, time: float) -> None:
+    def apply(self, keys: VersionedMap, step: FeedStep, sequence: int, time: float, *, is_tree: bool) -> None:
         """Apply the step of a `FeedRecord`. One that refers to an earlier log has no effect."""
         if isinstance(step, Subscribe):
             self._subscribe(keys, step, sequence, time)
+            if is_tree and self.tree is None:
+                self.tree = TreeLog()
+            return
+        if isinstance(step, CloseFiles | ReportOverdue):
+            if self.tree is not None and isinstance(step, CloseFiles):
+                self._append_to_all(keys, self.tree.close(step.files, sequence, time))
+            elif self.tree is not None and isinstance(step, ReportOverdue):
+                self._append_to_all(keys, self.tree.report_overdue(step.before, sequence, time))
             return
         each = self.find(step.name)
         if step.started not in (0, each.started):
@@ -125,6 +166,8 @@ class Feeds:
             case Unsubscribe():
                 self._set(self._discard(keys, each))
                 del self.by_name[step.name]
+                if not self.by_name:
+                    self.tree = None
             case _:
                 assert_never(step)
 

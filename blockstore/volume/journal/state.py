@@ -84,6 +84,7 @@ from blockstore.codec.messages import (
     Extent,
     Failed,
     Granted,
+    HeldWrite,
     KeyMutation,
     Ok,
     RestartFeed,
@@ -141,7 +142,9 @@ from blockstore.volume.versions.changes import (
 )
 from blockstore.volume.versions.locks import check_not_deleting, next_setting, protect_mirrored
 lazy from blockstore.codec.feed import decode_stored_feeds, encode_feed
+lazy from blockstore.models.tree import find_open_files
 lazy from blockstore.volume.journal.feeds import Feeds
+lazy from blockstore.volume.journal.tree_log import RecordOrigin
 
 ANCHORS_MAX = 1_000
 """Limit for dependent clones, because every checkpoint head lists their anchors."""
@@ -279,6 +282,8 @@ class VolumeState:
                 result = self._apply_request(record, sequence, chunk, value_offset)
             except BlockStoreError as error:
                 result = Failed.of(error)
+            if self.feeds is not None and self.feeds.tree is not None:
+                result = self._log_tree_record(self.feeds, record, result)
             if self.chunks.recent_copies:
                 self.chunks.recent_copies.clear()
             if type(record) in _AUDITED and not isinstance(result, Failed):
@@ -320,6 +325,8 @@ class VolumeState:
             self.marks = begin_period(self.marks, until, self.changed)
         elif isinstance(record, MergedRecord):
             self._merge(record, sequence)
+            if self.feeds is not None and self.feeds.tree is not None:
+                self.feeds.tree.forget_changes()  # A merge changes no content.
         elif not isinstance(record, ControlCopyRecord | SkipRecord):
             assert_never(record)
         return _OK
@@ -752,8 +759,16 @@ class VolumeState:
         if self.role.published and isinstance(record.step, Subscribe | RestartFeed):
             raise read_only_volume(self.role.role, is_migration=self.role.is_migration)
         self.feeds = self.feeds or Feeds()
-        self.feeds.apply(self.map, record.step, sequence, record.time)
+        self.feeds.apply(self.map, record.step, sequence, record.time, is_tree=record.is_tree)
         return WriteResponse(sequence)
+
+    def _log_tree_record(self, feeds: Feeds, record: RequestRecord, result: Result) -> Result:
+        """Log what a request has changed in a watched tree, and return its final result."""
+        is_change = isinstance(record, ChangeRecord) and not isinstance(result, Failed)
+        open_files = find_open_files(cast("ChangeRecord", record).conditions if is_change else ())
+        origin = RecordOrigin(self.sequence, self.clock, open_files)
+        is_held = feeds.log_tree_record(self.map, origin)
+        return HeldWrite(self.sequence) if is_held else result
 
     def _note_settings(self) -> None:
         value = self.settings.get(QUOTA_SETTING)

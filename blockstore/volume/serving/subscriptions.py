@@ -16,9 +16,11 @@ from msgspec.structs import replace
 
 from blockstore.codec import feed
 from blockstore.codec.feature_level import LEVEL_WITH_FEEDS
-from blockstore.codec.files.journal_record import FeedRecord, FeedStep, YieldFeed
+from blockstore.codec.files.journal_record import FeedRecord, FeedStep, ReportOverdue, YieldFeed
 from blockstore.codec.files.run_file import Result, decode_version
 from blockstore.codec.messages import (
+    CLOSED_FILES_MAX,
+    CloseFiles,
     ConfirmFeed,
     FeedChangeOp,
     FeedPage,
@@ -61,7 +63,8 @@ KEPT_BYTES = 256 * KiB
 """A backlog up to this size never gives way, so that a consumer that keeps up survives a full store."""
 CHECK_SECONDS: Final = 5.0
 SETTINGS_BYTES_MAX: Final = 4 * KiB
-CURSOR_BYTES_MAX: Final = 8 * KiB
+OPEN_FILE_SECONDS: Final = 300.0
+"""A write to a tree is reported after this time, even if the file is still open."""
 
 
 class _Waiting(NamedTuple):
@@ -114,15 +117,20 @@ class SubscriptionHandler:
             raise OpenedReadOnly("The store was opened read-only, but a watch stores its position.")
         if isinstance(op, Subscribe):
             op = self._check_new(op, call.peer)
+        elif isinstance(op, CloseFiles):
+            check_role(call.peer, "closing files", EDITORS)
+            if len(op.files) > CLOSED_FILES_MAX:
+                raise InvalidRequest("Invalid request from the client: it closes too many files.")
         else:
             each = self._feeds.find(op.name)
             if isinstance(op, Unsubscribe) and not feed.is_temporary(op.name):
                 check_role(call.peer, "deleting a subscription", WRITERS)
             self._note_consumer(each, call.peer)
             op = replace(op, started=op.started or each.started)  # The check applies only to this one.
-            if isinstance(op, ConfirmFeed) and len(op.cursor or b"") > CURSOR_BYTES_MAX:
+            if isinstance(op, ConfirmFeed) and len(op.cursor or b"") > feed.CURSOR_BYTES_MAX:
                 raise InvalidRequest("Invalid request from the client: the listing's position is too long.")
-        record = FeedRecord(message.request, message.settled, op, float(self._services.clock.wall()))
+        wall, is_tree = float(self._services.clock.wall()), self._context.record.kind == "tree"
+        record = FeedRecord(message.request, message.settled, op, wall, is_tree)
 
         def on_result(result: Result | BlockStoreError) -> None:
             self._n_steps -= 1
@@ -134,7 +142,7 @@ class SubscriptionHandler:
     def _check_new(self, op: Subscribe, peer: Peer) -> Subscribe:
         """Return the step to journal, in which the subscription has a consumer."""
         spec, kind = op.spec, self._context.record.kind
-        if kind != "bucket":
+        if kind not in ("bucket", "tree"):
             raise InvalidRequest(f"A {kind_words(kind)} cannot have subscriptions.")
         feed.check_subscription_name(spec.name.removeprefix(feed.TEMPORARY))
         if not feed.is_temporary(spec.name):
@@ -198,11 +206,13 @@ class SubscriptionHandler:
             self._respond()
             if clock.now() >= check_at:
                 self._expire()
+                self._report_overdue()
                 if self._feeds.by_name:
                     self._journal.update_is_full()
                     self.yield_if_full()
                 check_at = clock.now() + CHECK_SECONDS
             has_duties = any(feed.is_temporary(name) for name in self._feeds.by_name) or self.may_yield
+            has_duties = has_duties or self._has_held_files
             wake_at = min((check_at if has_duties else math.inf, *(each.until for each in self._waiting)))
             with trio.move_on_after(max(0.0, wake_at - clock.now())):
                 await self._wakeup.wait()
@@ -243,6 +253,15 @@ class SubscriptionHandler:
                     self._submit(Unsubscribe(each.spec.name, each.started))
         self._read_at = read_at
 
+    @property
+    def _has_held_files(self) -> bool:
+        return self._feeds.tree is not None and self._feeds.tree.has_write_before(math.inf)
+
+    def _report_overdue(self) -> None:
+        before = float(self._services.clock.wall()) - OPEN_FILE_SECONDS
+        if self._feeds.tree is not None and self._feeds.tree.has_write_before(before):
+            self._submit(ReportOverdue(before))
+
     def _find_large(self) -> Iterator[SubscriptionState]:
         return (each for each in self._feeds.by_name.values() if each.n_bytes > KEPT_BYTES)
 
@@ -274,9 +293,10 @@ class SubscriptionHandler:
         request = self._journal.core.own_request()
         return FeedRecord(request, request.number, step, float(self._services.clock.wall()))
 
-    def _submit(self, step: Unsubscribe | YieldFeed) -> None:
-        if step.name not in self._in_flight and not self._services.is_read_only:
+    def _submit(self, step: Unsubscribe | YieldFeed | ReportOverdue) -> None:
+        name = "" if isinstance(step, ReportOverdue) else step.name
+        if name not in self._in_flight and not self._services.is_read_only:
             self._wake()
-            self._in_flight.add(step.name)
+            self._in_flight.add(name)
             record = self._build_record(step)
-            self._records.submit(record.request, record, None, lambda _: self._in_flight.discard(step.name))
+            self._records.submit(record.request, record, None, lambda _: self._in_flight.discard(name))

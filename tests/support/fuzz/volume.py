@@ -234,5 +234,6 @@ VOLUME = {
     "control-snapshot": _control_snapshot(),
     "findings": _findings(),
     "feed-entry": _encoded(feed.decode_feed_entry, feed.FeedEntry),
+    "feed-tree-entry": _encoded(feed.decode_tree_entry, feed.TreeEntry),
     "feeds": _encoded(feed.decode_stored_feeds, feed.StoredFeeds),
 }

@@ -131,7 +131,7 @@ PURE_MODULES = {
     """,
     "volume/journal": """
         audit_outbox checkpoint feeds join marks numeric_fields object_times owner quota roles segments
-        sessions snapshot_notes shortfall state tail takeover value_cache views writer
+        sessions snapshot_notes shortfall state tail takeover tree_log value_cache views writer
     """,
     "volume/erasure": "backlogs chunks hidden_data survey",
     "volume/lsm": "*",

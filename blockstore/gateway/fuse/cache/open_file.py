@@ -698,7 +698,8 @@ class OpenFile[NodeT: InodeHandle]:
         """Return the file's key, inode number and guards as an `OpenFileLocation`."""
         in_place = self._access.quota.is_near_limit
         guards = self._access.guards if self._access.is_alone else self.guards + self._access.node_guards
-        return OpenFileLocation(self.node.storage_key, self.node.ino, "it", guards, in_place)
+        writers = self._access.tree.names.writers
+        return OpenFileLocation(self.node.storage_key, self.node.ino, "it", guards, in_place, writers=writers)
 
     async def _cut(self, size: int) -> bool:
         """Try to shrink or extend the stored file to `size`. Return False on a conflict."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 import stat
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import nullcontext
 from typing import NamedTuple, Protocol
 
@@ -99,6 +99,12 @@ class InodeHandle(Protocol):
 
 async def _nothing() -> None:
     pass
+
+
+def _find_written_inodes(change: TreeTransaction) -> Iterator[int]:
+    for key, mutation in change.mutations.items():
+        if mutation.meta is not None and key.startswith((b"e", b"i")):
+            yield int.from_bytes(mutation.meta[:8], "little")
 
 
 class ListedView(NamedTuple):
@@ -614,6 +620,7 @@ class TreeAccess:
         """Send a change and update the cache. Return its sequence, or 0 if a condition failed."""
         sent_at, known = self.now(), self._predict_inodes(change)
         load, new_inodes = self.inode_cache.begin(), list[tuple[bytes, VersionedInode | None]]()
+        self.tree.names.writers.mark(change, _find_written_inodes(change))
         try:
             sequence = await commit(self.session, change, TIMEOUT_SECONDS)
             self.inode_cache.note_own(sequence)

@@ -159,7 +159,7 @@ class FileHandlers:
             self._state.mark_incomplete(file)
             self._state.lost_writes.mark_stale(file.node)
             self._state.invalidate_attributes(file.node.id)
-        del self._state.handles[number]
+        self._state.handles.pop(number).end_writing()
         file.n_open -= 1
         if not file.n_open:
             self._state.drop_file(file)
@@ -210,6 +210,12 @@ class FileHandlers:
         return flags | os.O_DSYNC if is_parallel else flags
 
     async def _open_node(self, node: FuseNode, flags: int, pid: int, kernel_id: int) -> bytes:
+        if not flags & os.O_TRUNC:
+            return await self._open_current(node, flags, pid, kernel_id)
+        with self._state.tree.names.writers.opening(node.ino, is_writer=bool(flags & os.O_ACCMODE)):
+            return await self._open_current(node, flags, pid, kernel_id)
+
+    async def _open_current(self, node: FuseNode, flags: int, pid: int, kernel_id: int) -> bytes:
         if flags & os.O_ACCMODE != os.O_RDONLY:
             self._state.writable(node.id)
         truncates = bool(flags & os.O_TRUNC and flags & os.O_ACCMODE != os.O_RDONLY)
@@ -337,18 +343,25 @@ class FileHandlers:
                 return created
         for _ in range(CREATE_ATTEMPTS_MAX):
             try:
-                node, inode, sequence = await self._names.create_node(
-                    r, name, mode, is_continued=is_continued
-                )
+                return await self._create_stored(r, name, mode, flags, is_continued=is_continued)
             except FileExistsError:
                 if flags & os.O_EXCL:
                     raise
                 if (opened := await self._open_existing(r, name, flags)) is not None:
                     return opened
-            else:
-                file = self._open_file(node, inode, sequence)
-                return p.encode_entry(inode, node.id, 0) + self._finish_open(node, file, flags, node.id)
         return refuse(errno.ESTALE)
+
+    async def _create_stored(
+        self, r: FuseRequest, name: bytes, mode: int, flags: int, *, is_continued: bool
+    ) -> bytes:
+        self._state.writable(r.node)
+        number = await allocate_number(self._state.tree, TIMEOUT_SECONDS)
+        with self._state.tree.names.writers.opening(number, is_writer=bool(flags & os.O_ACCMODE)):
+            node, inode, sequence = await self._names.create_node(
+                r, name, mode, is_continued=is_continued, number=number
+            )
+            file = self._open_file(node, inode, sequence)
+            return p.encode_entry(inode, node.id, 0) + self._finish_open(node, file, flags, node.id)
 
     async def _open_existing(self, r: FuseRequest, name: bytes, flags: int) -> bytes | None:
         """Reply to CREATE with the file that another client created first, or return None if it is gone.
@@ -571,7 +584,12 @@ class FileHandlers:
         """Handle RELEASE. The kernel ignores the result, so a write error goes to `LostWrites`."""
         number, *_ = p.RELEASE_IN.unpack_from(r.body)
         handle = self._state.handles.pop(number)
-        assert isinstance(handle, FuseFileHandle)
+        try:
+            return await self._release_handle(handle, number)
+        finally:
+            handle.end_writing()
+
+    async def _release_handle(self, handle: FuseFileHandle, number: int) -> bytes:
         file, node, has_locks = handle.file, handle.node, self._locks.has_locks_through(number)
         file.n_open -= 1
         has_name = not node.storage_key.startswith(b"g")

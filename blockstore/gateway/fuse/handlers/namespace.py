@@ -55,15 +55,17 @@ class NamespaceHandlers:
         device: int = 0,
         *,
         is_continued: bool = False,
+        number: int = 0,
     ) -> tuple[FuseNode, Inode, int]:
         """Create a file, symbolic link or special file, and return its node, inode and version.
 
         With `is_continued`, the caller means to keep whatever a file of this name has contained.
+        `number` is the inode number, if the caller has allocated one.
         """
         parent, leases = self._state.writable(r.node), self._state.access.leases
         should_lease = leases.is_due(parent.ino, self._state.access.now())
         folders: list[Inode] = []
-        number = await allocate_number(self._state.tree, TIMEOUT_SECONDS)
+        number = number or await allocate_number(self._state.tree, TIMEOUT_SECONDS)
         created: list[Inode] = []
 
         async def judge(refresh: bool) -> TreeTransaction:
