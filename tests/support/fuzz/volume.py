@@ -17,6 +17,7 @@ from blockstore.codec.files import control_record, journal_record, long_arrays, 
 from blockstore.codec.files.chunk_set import ChunkSet
 from blockstore.codec.files.manifest_slices import decode_manifest_sliced
 from blockstore.ids import ChunkId, DiskId, VolumeId
+from blockstore.models.tree import INODE_NUMBERS_BYTES, decode_numbers
 from blockstore.runtime.loop.slices import run_unsliced
 from blockstore.volume.lsm.block_cache import BlockCache
 from blockstore.volume.lsm.sorted_run import BlocksMissing, SortedRun
@@ -235,5 +236,6 @@ VOLUME = {
     "findings": _findings(),
     "feed-entry": _encoded(feed.decode_feed_entry, feed.FeedEntry),
     "feed-tree-entry": _encoded(feed.decode_tree_entry, feed.TreeEntry),
+    "feed-inode": FuzzTarget(decode_numbers, [bytes(range(INODE_NUMBERS_BYTES))]),
     "feeds": _encoded(feed.decode_stored_feeds, feed.StoredFeeds),
 }
