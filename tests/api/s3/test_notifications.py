@@ -227,3 +227,15 @@ def test_commands_hide_secrets_and_strand_no_subscription(command, store, store_
     with pytest.raises(NotFound):
         store.remove_webhook("cli")
     assert "SECRET" not in repr([outputs, store.audit_trail(), store.status()])
+
+
+def test_tree_reports_paths_as_keys(store, add_receiver):
+    tree, receiver = store.create_file_tree("tree"), add_receiver(volumes="tree")
+    tree.mkdir("/in")
+    store.subscribe_webhook(receiver.name, "tree", prefix="in/")
+    tree.write("/outside", b"")
+    tree.mkdir("/in/d")
+    tree.write("/in/a", b"abc")
+    tree.rename("/in/a", "/in/b")
+    assert receiver.wait_for("Put in/b") == ["Put in/d/", "Put in/a", "Delete in/a", "Put in/b"]
+    assert receiver.documents[-1]["Records"][0]["s3"]["object"]["size"] == 3

@@ -33,7 +33,7 @@ from blockstore.gateway.web.urls import parse_query, parse_web_path
 from blockstore.models.multipart import decode_upload, encode_upload, parse_id
 from blockstore.runtime.http.messages import HttpRequest
 from blockstore.runtime.http.parsing import HttpParser
-from tests.support.fuzz import s3_browsers, s3_lifecycle, s3_locks
+from tests.support.fuzz import s3_browsers, s3_lifecycle, s3_locks, s3_notifications
 from tests.support.fuzz.decoder import FuzzTarget
 
 NOW = 1_369_353_600
@@ -164,6 +164,10 @@ S3 = {
     "s3-lifecycle": FuzzTarget(
         _allow_s3_errors(s3_lifecycle.read_document), [s3_lifecycle.DOCUMENT], tokens=TOKENS
     ),
+    "s3-notifications": FuzzTarget(
+        _allow_s3_errors(s3_notifications.read_document), [s3_notifications.DOCUMENT], tokens=TOKENS
+    ),
+    "webhook-url": FuzzTarget(s3_notifications.read_url, s3_notifications.URLS, tokens=TOKENS),
     "s3-lock-document": FuzzTarget(
         _allow_s3_errors(s3_locks.read_document), [s3_locks.DOCUMENT], tokens=TOKENS
     ),

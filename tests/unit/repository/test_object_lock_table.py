@@ -21,7 +21,7 @@ READ_ONLY = {
     "Store": "access_key archives audit_trail backup_schedules block_devices bucket buckets check_disk "
     "check_machine_stop check_mirrors close credentials delete_logging durability events explain file_trees "
     "migrations mirrored_sites mirrors nodes past_events peers plan_disk_removal plan_node role schedules "
-    "fetched_access_keys limits retained_space status vitals why_silent",
+    "fetched_access_keys limits retained_space status vitals why_silent webhook_deliveries webhooks",
     "": "cat completion df doctor du find get log ls stat",
     "archive": "list",
     "bucket": "list show",
@@ -35,10 +35,11 @@ READ_ONLY = {
     "peer": "list",
     "schedule": "show",
     "snapshot": "diff list",
+    "webhook": "list",
 }
 CHANGES_NO_EXISTING_BUCKET = {
     "Store": "attach_archives block_device create_block_device create_file_tree file_tree scrub "
-    "snapshot_block_devices snapshot_file_trees",
+    "snapshot_block_devices snapshot_file_trees subscribe_webhook",
     "": "bench demo dev mount umount",
     "archive": "attach check",
     "backup": "drill export extend-locks hold import init list prune release verify",
@@ -53,13 +54,15 @@ CHANGES_NO_EXISTING_BUCKET = {
     "fs snapshot": "create delete hold list release together",
     "nbd": "certificates forget serve",
     "share": "nfs smb",
+    "webhook": "subscribe",
 }
 NEEDS_ADMIN_OR_A_NODE_DIRECTORY = {  # tests/unit/daemon/test_roles.py checks the roles of their requests.
     "Store": "add_all_mirrors add_disk add_mirror_from_backup add_peer apply_plan cancel_demotion "
     "cancel_migration create_access_key demote_all detach drain_node keep_disk keep_node move_node mute "
     "pause_node promote_all remove_backup_schedule remove_disk remove_mirror remove_peer revoke_credential "
     "rotate_access_key rotate_credential rotate_node_key set_backup_schedule set_disk_class set_machine "
-    "set_credential_gateway set_credential_scope set_limit stop_adding_mirrors sync_mirror unmute erase",
+    "set_credential_gateway set_credential_scope set_limit stop_adding_mirrors sync_mirror unmute erase "
+    "add_webhook remove_webhook",
     "": "erase",
     "archive": "unwatch watch",
     "backup": "schedule unschedule",
@@ -72,6 +75,7 @@ NEEDS_ADMIN_OR_A_NODE_DIRECTORY = {  # tests/unit/daemon/test_roles.py checks th
     "rotate-key set-class set-machine start",
     "peer": "add remove",
     "plan": "apply",
+    "webhook": "add remove",
 }
 WRITES_AS_A_TRIED_CLIENT = {"": "import", "backup": "rebuild", "s3": "serve"}
 """These need another server or an empty store. They write objects as `put` and `backup restore` do."""
