@@ -51,12 +51,19 @@ class TreeFile:
     """
 
     def __init__(
-        self, tree: TreeContext, path: str, home: bytes, ino: int, known: deque[FileWriteCache] | None = None
+        self,
+        tree: TreeContext,
+        path: str,
+        home: bytes,
+        ino: int,
+        known: deque[FileWriteCache] | None = None,
+        *,
+        is_writer: bool = False,
     ) -> None:
         """Create a handle. `known` shares the write cache of earlier handles for the same file."""
         self._tree, self.path, self._home, self._ino = tree, path, home, ino
         self._data = 0  # The data number of the content that this handle reads, once it has seen one.
-        self._is_writer = False  # Whether the handle counts among the `OpenWriters`.
+        self._is_writer = is_writer  # Whether the handle counts among the `OpenWriters`.
         self._write_cache = deque[FileWriteCache](maxlen=1) if known is None else known
 
     @property

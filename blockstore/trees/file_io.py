@@ -153,14 +153,14 @@ async def _open_existing(tree: TreeContext, path: str, flags: int, timeout: Time
         refuse(errno.EISDIR, path)
     access = {os.O_RDONLY: READ, os.O_WRONLY: WRITE}.get(flags & os.O_ACCMODE, READ | WRITE)
     check_access(inode, tree.who, access, path)
-    file = TreeFile(tree, path, arrival.spot.inode_key, inode.ino)
+    is_writer = bool(access & WRITE)
+    file = TreeFile(tree, path, arrival.spot.inode_key, inode.ino, is_writer=is_writer)
     tree.names.begin(inode.ino)
-    if access & WRITE:
-        with tree.names.writers.opening(inode.ino, is_writer=True):
-            if flags & os.O_TRUNC and inode.size:
-                await file.truncate(0, timeout=timeout)
+    with tree.names.writers.opening(inode.ino, is_writer=is_writer):
+        if flags & os.O_TRUNC and is_writer and inode.size:
+            await file.truncate(0, timeout=timeout)
+        if is_writer:
             tree.names.writers.begin(inode.ino)
-            file._is_writer = True
     return file
 
 

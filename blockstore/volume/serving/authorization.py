@@ -24,6 +24,7 @@ from blockstore.codec.messages import (
     AcceptLoss,
     ChangeRole,
     ChangeVersions,
+    CloseFiles,
     EraseVolume,
     FeedChangeOp,
     ReleaseChunks,
@@ -93,7 +94,8 @@ class VolumeAuthorizer:
         is_snapshot = isinstance(op, SnapshotCreate | SnapshotDelete) and is_mirroring_snapshot(op.name)
         if is_snapshot and peer.role == "mirror":
             return
-        if isinstance(op, FeedChangeOp):  # `subscriptions.py` checks the rest.
+        if isinstance(op, FeedChangeOp) and not isinstance(op, CloseFiles):
+            # `subscriptions.py` checks the rest.
             check_role(peer, op_name, (*EDITORS, "read"))
         elif isinstance(op, SnapshotHold) and not op.held:
             check_role(peer, f"releasing a hold ({op_name})", WRITERS)

@@ -118,7 +118,6 @@ class SubscriptionHandler:
         if isinstance(op, Subscribe):
             op = self._check_new(op, call.peer)
         elif isinstance(op, CloseFiles):
-            check_role(call.peer, "closing files", EDITORS)
             if len(op.files) > CLOSED_FILES_MAX:
                 raise InvalidRequest("Invalid request from the client: it closes too many files.")
         else:
