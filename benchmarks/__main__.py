@@ -44,6 +44,8 @@ SECTIONS = {
     "environments": "environments:measure",
     "small_files": "small_files:measure",
     "directories": "directories:measure",
+    "at_rest": "at_rest:measure",
+    "feeds": "feeds:measure",
     "s3_servers": "s3_servers:measure",
     "nbd": "nbd_rates:measure",
     "backups": "builtin:measure_backups",

@@ -29,7 +29,7 @@ from blockstore.runtime.disk.real_file import RealFile
 from blockstore_cli.dev import wait_until_settled
 
 SIZES = {"4 KiB": (4 * KiB, 4_000), "128 KiB": (128 * KiB, 600), "4 MiB": (4 * MiB, 48)}
-N_IN_FLIGHT = 16
+N_IN_FLIGHT, N_ROUNDS = 16, 9
 N_OVERWRITTEN, N_OVERWRITES = 256, 1_024
 
 
@@ -82,10 +82,8 @@ def format_rows(results: list[list[Figures]]) -> Iterator[list[str]]:
         yield [label, spread(own, ",.0f"), spread(other, ",.0f"), spread(ratios, ".2f")]
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=9)
-    n_rounds, rows = parser.parse_args().rounds + 1, []
+def measure(n_rounds: int = N_ROUNDS) -> str:
+    n_rounds, rows = n_rounds + 1, []
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         with blockstore.open(folder / "embedded") as store:
@@ -108,8 +106,10 @@ def main() -> None:
                 )
     title, _, method = (__doc__ or "").partition(".\n")
     header = ["Operations per second", "With", "Without", "Ratio"]
-    print(section(title, method, table(header, [*rows, *format_rows(results)])))
+    return section(title, method, table(header, [*rows, *format_rows(results)]))
 
 
 if __name__ == "__main__":
-    main()
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rounds", type=int, default=N_ROUNDS)
+    print(measure(parser.parse_args().rounds))

@@ -16,6 +16,7 @@ from blockstore.errors import BlockStoreError
 from blockstore.ids import NodeId
 from chaos.block_workload import BlockWorkload
 from chaos.cluster import ChaosCluster
+from chaos.consumer import FeedConsumer
 from chaos.faults import FaultInjector
 from chaos.history import BucketHistory
 from chaos.partial_faults import EVICTED
@@ -124,6 +125,7 @@ class _Run:
         self._recovery = RecoveryWaiter(site, store, self._violate, log)
         self._histories: dict[str, BucketHistory] = {}
         self._workloads: dict[str, Workload] = {}
+        self._consumers: list[FeedConsumer] = []
 
     async def execute(self, steps: Sequence[FaultStep], load: LoadSettings) -> None:
         await self._recovery.wait_until_live()
@@ -131,14 +133,17 @@ class _Run:
             bucket = await self._store.create_bucket(name, policy=policy)
             history = self._histories[name] = BucketHistory(self._seed)
             self._workloads[name] = Workload(bucket, history, WriteGaps(), self._seed, load)
+            self._consumers.append(FeedConsumer(bucket, history))
+            await self._consumers[-1].subscribe()
         if any(fault.kind in WITH_WAITING_READS for step in steps for fault in step.faults):
             await self._waiting_reads.create_buckets()
             self._histories |= self._waiting_reads.histories
         numbering = await BlockWorkload.create(self._store, self._seed, load)
+        clients: list[Workload | FeedConsumer] = [*self._workloads.values(), *self._consumers]
         async with trio.open_nursery() as nursery:
             nursery.start_soon(numbering.run)
-            for workload in self._workloads.values():
-                nursery.start_soon(workload.run)
+            for client in clients:
+                nursery.start_soon(client.run)
             for number, step in enumerate(steps):
                 await self._run_step(number, step, numbering)
                 if not any(planned.faults for planned in steps) and await self._report_evictions():
@@ -146,8 +151,8 @@ class _Run:
                 if self._count_violations() > len(self._verdict.violations):
                     self._log("   stopping early because of a violation")
                     break
-            for workload in self._workloads.values():
-                workload.stop()
+            for client in clients:
+                client.stop()
             numbering.stop()
         await self._verify(numbering)
 
@@ -158,6 +163,8 @@ class _Run:
         for workload in self._workloads.values():
             await workload.verify()
             self._verdict.n_snapshots += workload.n_snapshots
+        for consumer in self._consumers:
+            await consumer.verify()
         await self._waiting_reads.verify()
         for name, history in self._histories.items():
             self._verdict.violations += [f"{name}: {violation}" for violation in history.violations]

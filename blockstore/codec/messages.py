@@ -136,6 +136,8 @@ class Heartbeat(WireStruct, frozen=True, tag=90):
     """Disks with so little space that owners must send `ExchangeSpace`."""
     space: SpaceReport | None = None
     """None if the previous report still applies, and below level 7."""
+    stalled_feeds: tuple[tuple[VolumeId, str, bool], ...] = ()
+    """The subscriptions that do not advance, by volume and name, and whether they have overflowed."""
 
 
 class LeaseGranted(WireStruct, frozen=True, tag=91):

@@ -66,6 +66,7 @@ def build_node_report(
         damaged_volumes=host.damaged(),
         lost_volumes=host.lost(),
         near_quota=host.hibernation.near_quota(),
+        stalled_feeds=host.hibernation.stalled_feeds(),
         inconsistent=host.hibernation.inconsistent(),
         waiting_volumes=host.waiting(),
         unheard=tuple(sorted(unheard)),

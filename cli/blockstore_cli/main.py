@@ -63,6 +63,12 @@ COMMANDS = {
     "mv": CommandEntry("files.mv:mv", "Rename objects or move them to another bucket."),
     "import": CommandEntry("files.s3_import:import_from_s3", "Import objects from an S3 bucket."),
     "rm": CommandEntry("files.objects:rm", "Delete objects."),
+    "watch": CommandEntry(
+        "volumes.watch:watch", "Print each change of a bucket or file tree, or run a command for it."
+    ),
+    "subscription": CommandEntry(
+        "volumes.watch:subscription", "Manage the subscriptions to a volume's changes."
+    ),
     "snapshot": CommandEntry(
         "volumes.snapshot:snapshot", "Manage snapshots of buckets, file trees and block devices."
     ),
@@ -114,6 +120,7 @@ TOPICS = {
     ),
     "File trees": ("fs", "mount", "umount", "share"),
     "Block devices": ("block",),
+    "Changes": ("watch", "subscription"),
     "Gateways": ("s3", "nbd", "csi"),
     "Snapshots and backups": ("snapshot", "log", "restore", "schedule", "backup", "archive"),
     "Cluster administration": (

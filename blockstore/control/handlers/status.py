@@ -22,7 +22,6 @@ from blockstore.control.health.assessment import (
     why_not_stop,
 )
 from blockstore.control.health.backup_outcomes import list_backup_outcomes
-from blockstore.control.health.durability import assess_durability
 from blockstore.control.health.machine_stop import machine_statuses
 from blockstore.control.health.no_leader import VoterProbe, advise_on_addresses
 from blockstore.control.health.observation import repairs_of, space_reports, volume_name
@@ -33,6 +32,7 @@ from blockstore.control.state.views import volume_views
 from blockstore.control.transactions import backups, mirror_records
 from blockstore.ids import VolumeId
 from blockstore.runtime.interfaces import IncomingCall, host_port
+lazy from blockstore.control.health.durability import assess_durability
 
 
 def build_status(context: CallContext, probe: VoterProbe | None = None) -> Status:

@@ -50,6 +50,8 @@ def limit_report(report: NodeReport) -> NodeReport:
         report = replace(report, waiting_volumes=report.waiting_volumes[:REPORTED_VOLUMES_MAX])
     if len(report.inconsistent) > REPORTED_VOLUMES_MAX:
         report = replace(report, inconsistent=report.inconsistent[:REPORTED_VOLUMES_MAX])
+    if len(report.stalled_feeds) > REPORTED_VOLUMES_MAX:
+        report = replace(report, stalled_feeds=report.stalled_feeds[:REPORTED_VOLUMES_MAX])
     if len(report.near_quota) > REPORTED_VOLUMES_MAX:
         fullest_first = sorted(report.near_quota, key=lambda entry: -max(entry[1:]))
         report = replace(report, near_quota=tuple(fullest_first[:REPORTED_VOLUMES_MAX]))

@@ -72,6 +72,7 @@ class NodeReport:
     connection_limit: tuple[int, bool] | None = None  # see `checks/connections.py`
     short: tuple[DiskId, ...] = ()  # short of space: see `node/disk/workspace.py`
     space: SpaceReport | None = None  # see `space_usage.py`
+    stalled_feeds: tuple[tuple[VolumeId, str, bool], ...] = ()  # see `checks/subscriptions.py`
 
     @property
     def serving(self) -> frozenset[VolumeId]:

@@ -36,6 +36,7 @@ class VolumeReport(msgspec.Struct, frozen=True):
     can_rebalance: bool = False
     near_quota: tuple[int, int] = (0, 0)
     n_inconsistent: int = 0
+    backlogs: tuple[tuple[str, float, bool], ...] = ()  # see `find_backlogs`
 
 
 class HibernationSummary:

@@ -32,7 +32,7 @@ from blockstore.volume.serving.pacing import PacedQueue
 from blockstore.volume.serving.retention_driver import RetentionScanner
 from blockstore.volume.serving.service import VolumeService
 from blockstore.volume.serving.space_survey import LimitTally, SpaceSurvey
-from blockstore.volume.serving.stats import quota_percents
+from blockstore.volume.serving.stats import find_backlogs, quota_percents
 
 HIBERNATE_AFTER_SECONDS = 20.0
 """Time without a request after which a volume without work hibernates."""
@@ -355,6 +355,16 @@ class HibernationManager:
         reports = self._reports()
         return tuple((volume, *report.near_quota) for volume, report in reports if any(report.near_quota))
 
+    def stalled_feeds(self) -> tuple[tuple[VolumeId, str, bool], ...]:
+        """Return the subscriptions that do not advance, and whether they have overflowed."""
+        wall = self._services.clock.wall()
+        return tuple(
+            (volume, name, is_overflowed)
+            for volume, report in self._reports()
+            for name, stalled_at, is_overflowed in report.backlogs
+            if is_overflowed or wall >= stalled_at
+        )
+
     def measure_retention(self, call: IncomingCall, count_takeovers: Callable[[], int]) -> None:
         """Respond to `FetchRetention` in the background."""
         if accepts_tasks(self._nursery):
@@ -422,4 +432,5 @@ def _report_of(service: VolumeService) -> VolumeReport:
         repair.can_rebalance,
         quota_percents(service.state),
         repair.core.count_inconsistent(),
+        find_backlogs(service.state),
     )

@@ -22,6 +22,9 @@ from blockstore.volume.maintenance.flatten import CloneFlattener
 from blockstore.volume.maintenance.repair import RepairDriver
 from blockstore.volume.maintenance.tasks import VolumeMaintenance
 
+STALLED_SECONDS = 86_400.0, 900.0
+"""How long a backlog may wait for a program, which may run daily, and for a webhook."""
+
 
 def collect_stats(
     context: OwnerContext,
@@ -89,6 +92,7 @@ def state_stats(state: VolumeState) -> dict[str, int]:
         ),
         **state.chunks.totals(),
         **_quota_stats(state),
+        **_feed_stats(state),
     }
 
 
@@ -104,6 +108,28 @@ def _quota_stats(state: VolumeState) -> dict[str, int]:
         "quota_objects": state.quota.n_objects,
     }
     return {key: value for key, value in stats.items() if value is not None}
+
+
+def _feed_stats(state: VolumeState) -> dict[str, int]:
+    """Return the totals of the subscriptions, or nothing for a volume without any."""
+    if state.feeds is None or not (subscriptions := state.feeds.by_name.values()):
+        return {}
+    return {
+        "backlog_changes": sum(each.end - each.confirmed for each in subscriptions),
+        "backlog_bytes": sum(each.n_bytes for each in subscriptions),
+        "overflowed_subscriptions": sum(each.lost_after is not None for each in subscriptions),
+    }
+
+
+def find_backlogs(state: VolumeState) -> tuple[tuple[str, float, bool], ...]:
+    """Return each subscription that is behind: its name, when it counts as stalled, and if it overflowed."""
+    if state.feeds is None:
+        return ()
+    return tuple(
+        (name, each.progressed_at + STALLED_SECONDS[bool(each.spec.webhook)], each.lost_after is not None)
+        for name, each in state.feeds.by_name.items()
+        if each.confirmed < each.end or each.lost_after is not None
+    )
 
 
 def quota_percents(state: VolumeState) -> tuple[int, int]:
@@ -200,11 +226,18 @@ _METRICS = (
 )
 """Statistic key, metric name and help text. The names of counters end in `_total`."""
 
-_QUOTA_METRICS = (
+_OPTIONAL_METRICS = (
     ("used_bytes", "volume_quota_used_bytes", "Bytes that count toward the quota, if the volume has one."),
     ("versions", "volume_quota_versions", "Noncurrent versions and markers that count toward the quota."),
     ("quota_bytes", "volume_quota_bytes", "The quota's limit on bytes, if there is one."),
     ("quota_objects", "volume_quota_objects", "The quota's limit on objects, if there is one."),
+    ("backlog_changes", "volume_backlog_changes", "Changes that subscriptions have not confirmed."),
+    ("backlog_bytes", "volume_backlog_bytes", "Estimated size of those changes in each replica."),
+    (
+        "overflowed_subscriptions",
+        "volume_overflowed_subscriptions",
+        "Subscriptions that have missed changes.",
+    ),
 )
 
 
@@ -212,7 +245,7 @@ def volume_metrics(facts: Mapping[str, int | float | str]) -> Iterator[Metric]:
     """Convert a volume's statistics to metrics."""
     for key, name, help_text in _METRICS:
         yield (counter if name.endswith("_total") else gauge)(name, help_text, float(facts[key]))
-    for key, name, help_text in _QUOTA_METRICS:
+    for key, name, help_text in _OPTIONAL_METRICS:
         if key in facts:
             yield gauge(name, help_text, float(facts[key]))
     yield gauge(

@@ -14,7 +14,7 @@ from blockstore.ids import KiB, MiB
 from blockstore.mirroring.volumes.pair_driver import force_promote
 from blockstore.models.bucket import crc_of_etag, encode_meta
 from blockstore.volume.maintenance import tasks
-from blockstore.volume.serving import subscriptions
+from blockstore.volume.serving import stats, subscriptions
 from tests.api.mirroring.test_switching import mirror, sync
 from tests.support.seeds import seeds
 from tests.support.simulation.scenario import VALUES, run
@@ -272,3 +272,24 @@ def test_cluster_with_an_older_node_refuses(monkeypatch):
         assert await case.bucket.subscriptions() == []
 
     run("replicated(1)", 1, script)
+
+
+def test_status_and_metrics_show_a_stalled_backlog(monkeypatch):
+    monkeypatch.setattr(stats, "STALLED_SECONDS", (300.0, 300.0))
+
+    async def find_warnings(store):
+        return [fact.subject for fact in (await store.status()).facts if fact.code == "subscription-stalled"]
+
+    async def script(case):
+        await case.bucket.create_subscription("s", existing=False)
+        await case.bucket.put("a", b"")
+        await trio.sleep(200)
+        assert await find_warnings(case.store) == []
+        await trio.sleep(200)
+        assert await find_warnings(case.store) == ["x"]
+        assert (await case.bucket.facts())["backlog_changes"] == 1
+        await drain(case.bucket)
+        await trio.sleep(10)
+        assert await find_warnings(case.store) == []
+
+    run("replicated(3)", 3, script)

@@ -15,9 +15,8 @@ TRIED = "\n".join([*(attempt.text for attempt in RELEASED + SINCE_0_4 + SINCE_0_
 
 # Each entry maps a class or a command group to its members.
 READ_ONLY = {
-    "Bucket": "watch subscriptions create_subscription delete_subscription "
-    "at copy_out diff exists expiry_status facts get list log read_many role rules sharing "
-    "snapshots stat usage versioning versions",
+    "Bucket": "at copy_out diff exists expiry_status facts get list log read_many role rules sharing "
+    "snapshots stat subscriptions usage versioning versions",
     "Store": "access_key archives audit_trail backup_schedules block_devices bucket buckets check_disk "
     "check_machine_stop check_mirrors close credentials delete_logging durability events explain file_trees "
     "migrations mirrored_sites mirrors nodes past_events peers plan_disk_removal plan_node role schedules "
@@ -35,12 +34,15 @@ READ_ONLY = {
     "peer": "list",
     "schedule": "show",
     "snapshot": "diff list",
+    "subscription": "list",
     "webhook": "list",
 }
 CHANGES_NO_EXISTING_BUCKET = {
+    "Bucket": "create_subscription delete_subscription watch",
+    "subscription": "create delete",
     "Store": "attach_archives block_device create_block_device create_file_tree file_tree scrub "
     "snapshot_block_devices snapshot_file_trees subscribe_webhook",
-    "": "bench demo dev mount umount",
+    "": "bench demo dev mount umount watch",
     "archive": "attach check",
     "backup": "drill export extend-locks hold import init list prune release verify",
     "backup key": "add list remove",

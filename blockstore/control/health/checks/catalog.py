@@ -27,6 +27,7 @@ from blockstore.control.health.checks import (
     shared_machines,
     sites,
     space,
+    subscriptions,
     unreadable_files,
     volumes,
 )
@@ -45,7 +46,7 @@ from blockstore.control.state.views import Views
 _MODULES = (
     archives, class_space, connections, credentials, data_ports, default_policies, disks, evicted_nodes,
     expiry, journals, links, machines, mirrors, nodes, quotas, redundancy, schedules, shared_machines,
-    sites, space, unreadable_files, volumes,
+    sites, space, subscriptions, unreadable_files, volumes,
 )  # fmt: skip
 HEALTH_CODES: Mapping[str, HealthCode] = {
     code.name: code for module in _MODULES for code in vars(module).values() if isinstance(code, HealthCode)
@@ -111,6 +112,8 @@ def run_checks(
     near_quota = (entry for node in sorted(observed.live) for entry in report_of(observed, node).near_quota)
     yield from limit_findings(quotas.check_quotas(views, near_quota))
     yield from limit_findings(quotas.check_limits(list_limits(views, space_reports(observed))))
+    stalled = (entry for node in sorted(observed.live) for entry in report_of(observed, node).stalled_feeds)
+    yield from limit_findings(subscriptions.check_subscriptions(views, stalled))
     yield from redundancy.check_single_copy(views, parity)
     live_reports = (report_of(observed, node) for node in observed.live)
     yield from limit_findings(default_policies.check_default_policies(views, live_reports))

@@ -1,0 +1,62 @@
+"""`blockstore watch` and `blockstore subscription`."""
+
+import json
+import sys
+from functools import partial
+
+import pytest
+
+import blockstore
+from tests.support.command_line import command, mentions
+
+__all__ = ["command"]
+
+NAMES = ["in/$(touch x); 'a'", "in/fails", "in/last\nline"]
+SCRIPT = """
+import json, os, sys
+seen = [sys.argv[2], os.environ["CHANGE_KIND"], os.environ["CHANGE_NAME"]]
+print(json.dumps(seen), file=open(sys.argv[1], "a"), flush=True)
+sys.exit(3 * (sys.argv[2].endswith("fails") and not os.path.exists(sys.argv[1] + ".fixed")))
+"""
+
+
+@pytest.fixture
+def run(command, tmp_path):
+    with blockstore.open(tmp_path / "store") as store:
+        store.create_bucket("photos").put_many((name, b"12") for name in [*NAMES, "other"])
+        store.create_block_device("disk", 1 << 20)
+    return partial(command, "--store", tmp_path / "store")
+
+
+def test_changes_are_printed_once(run):
+    watch = partial(run, "watch", "photos:in/", "--subscription", "s", "--no-wait")
+    changes = [json.loads(line) for line in watch("--json").out.splitlines()]
+    assert [(each["kind"], each["name"], each["size"]) for each in changes] == [
+        ("added", n, 2) for n in NAMES
+    ]
+    run("rm", f"photos:{NAMES[2]}")
+    assert watch().out == "removed in/last\\nline\n"
+    run("rm", f"photos:{NAMES[1]}")
+    assert watch("--kind", "added").out == watch().out == ""
+
+
+def test_failed_command_confirms_nothing(run, tmp_path):
+    log = tmp_path / "log"
+    arguments = "watch", "photos:in/", "--subscription", "s", "--no-wait", "--"
+    run(*arguments, tmp_path / "missing", code=64)
+    run(*arguments, sys.executable, "-c", SCRIPT, log, code=3)
+    (tmp_path / "log.fixed").touch()
+    run(*arguments, sys.executable, "-c", SCRIPT, log)
+    expected = [[f"photos:{name}", "added", name] for name in (*NAMES[:2], *NAMES[1:])]
+    assert [json.loads(line) for line in log.read_text().splitlines()] == expected
+
+
+def test_subscriptions_are_managed(run):
+    run("subscription", "create", "photos:in/", "s", "--no-existing", "--consumer", "worker")
+    run("rm", "photos:in/fails")
+    [listed] = run("subscription", "list", "photos", "--json").json()
+    assert (listed["prefix"], listed["consumer"], listed["backlog"]) == ("in/", "worker", 1)
+    assert mentions(run("subscription", "list", "photos").out, "worker", "waiting")
+    run("subscription", "delete", "photos", "s", "--yes")
+    run("subscription", "delete", "photos", "s", "--yes", code=66)
+    assert mentions(run("watch", "disk", code=64).err, "block device")
