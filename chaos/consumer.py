@@ -28,7 +28,8 @@ class FeedConsumer:
     async def run(self) -> None:
         while not self._is_stopping:
             with trio.move_on_after(LIFETIME_SECONDS):
-                self._is_stopping |= not await self._consume()
+                if not await self._consume():
+                    return
 
     async def _consume(self) -> bool:
         """Receive changes until there is a pause. Return False after an error."""
