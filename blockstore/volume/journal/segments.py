@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from blockstore.codec.files.run_file import StoredVersion, decode_version
-from blockstore.codec.messages import VERSION_KEYS
+from blockstore.codec.messages import FEED_KEYS, FEED_KEYS_END, VERSION_KEYS
 from blockstore.codec.segments import SEGMENT_MARK, SEGMENTS, STAGED, is_segmented, segment_key
 from blockstore.volume.lsm.versioned_map import VersionedMap
 
@@ -59,6 +59,8 @@ class SegmentSweep:
 
     def step(self, keys: VersionedMap) -> bool:
         """Scan the next keys, and return True if more remain. May raise `BlocksMissing`."""
+        if self._start.startswith(FEED_KEYS):  # The logs refer to no data.
+            self._start = FEED_KEYS_END
         states, self._start = keys.states_from(self._start, SWEEP_KEYS)
         for key, (newest, older) in states:
             if newest is None:

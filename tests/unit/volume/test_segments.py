@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from blockstore.codec.feed import log_key
 from blockstore.codec.files.journal_record import (
     ExactRestoreRecord,
     HiddenKeyDroppedRecord,
@@ -57,6 +58,15 @@ def collect(keys: Keys, sweep: SegmentSweep | None = None) -> int:
     while sweep.step(keys.state.map):
         pass
     return len([keys.apply(lambda _, key=key: HiddenKeyDroppedRecord(key)) for key in sweep.finish()])
+
+
+def test_sweep_skips_the_logs_of_subscriptions(monkeypatch):
+    monkeypatch.setattr(segments, "SWEEP_KEYS", 10)
+    keys = with_tree()
+    for position in range(100):
+        keys.state.map.insert(log_key(1, position), StoredVersion(1, b""))
+    sweep = SegmentSweep(keys.state.segments)
+    assert (sweep.step(keys.state.map), sweep.step(keys.state.map), sweep.finish()) == (True, False, [])
 
 
 def test_copies_share_segments_until_the_last_is_deleted() -> None:
