@@ -120,7 +120,7 @@ TOPICS = {
     ),
     "File trees": ("fs", "mount", "umount", "share"),
     "Block devices": ("block",),
-    "Changes": ("watch", "subscription"),
+    "Changes": ("watch", "subscription", "webhook"),
     "Gateways": ("s3", "nbd", "csi"),
     "Snapshots and backups": ("snapshot", "log", "restore", "schedule", "backup", "archive"),
     "Cluster administration": (
@@ -131,7 +131,6 @@ TOPICS = {
         "credential",
         "disk-key",
         "limit",
-        "webhook",
         "durability",
         "erase",
     ),

@@ -60,3 +60,13 @@ def test_subscriptions_are_managed(run):
     run("subscription", "delete", "photos", "s", "--yes")
     run("subscription", "delete", "photos", "s", "--yes", code=66)
     assert mentions(run("watch", "disk", code=64).err, "block device")
+
+
+def test_tree_reports_renames(run):
+    run("fs", "create", "home")
+    run("fs", "mkdir", "home:/in")
+    watch = partial(run, "watch", "home:/in", "--subscription", "s", "--no-wait")
+    assert watch().out == "added /in\n"
+    run("fs", "mkdir", "home:/in/a")
+    run("fs", "mv", "home:/in/a", "home:/in/b")
+    assert watch().out == "added /in/a\nrenamed /in/a -> /in/b\n"
