@@ -89,13 +89,14 @@ def settings() -> CliSettings:
 class StoreCommand(FullSummaryCommand):
     """A command that uses a store. It accepts --store, --credentials, --read-only and --json."""
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
+    def __init__(self, *args: Any, is_server: bool = False, **kwargs: Any) -> None:
+        self._is_server = is_server
         super().__init__(*args, **kwargs)
         self.params += store_options() + json_option()
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run the command. Unless it is a server, its embedded store starts no daily expiry pass."""
-        if self.name in SERVER_COMMANDS or not settings().is_embedded():
+        if self._is_server or self.name in SERVER_COMMANDS or not settings().is_embedded():
             return super().invoke(ctx)
         from blockstore.daemon.one_shot import one_shot_command
 

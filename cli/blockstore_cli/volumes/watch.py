@@ -33,6 +33,7 @@ def _open(store: blockstore.Store, name: str) -> blockstore.Bucket | blockstore.
 
 @click.command(
     cls=StoreCommand,
+    is_server=True,
     epilog=example("blockstore watch photos:incoming/ --subscription thumbnails --kind added -- ./resize"),
 )
 @click.argument("address", metavar="VOLUME[:PREFIX]")

@@ -42,7 +42,7 @@ OWN = {
 """Methods that exist in only one variant."""
 ELSEWHERE = {
     "open", "list", "diff", "samples", "cached", "batch", "commit", "locked", "copy_in", "copy_out",
-    "versions", "put_many",
+    "versions", "put_many", "watch",
 }  # fmt: skip
 """Methods that are more than a single call to the async variant."""
 
