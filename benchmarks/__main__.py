@@ -36,6 +36,8 @@ SECTIONS = {
     "memory": "memory:measure",
     "shared_space": "shared_space:measure",
     "embedded": "builtin:measure_embedded",
+    "at_rest": "at_rest:measure",
+    "feeds": "feeds:measure",
     "training": "training_rates:measure",
     "routes": "read_routes:measure",
     "scaling": "read_scaling:measure",
@@ -44,16 +46,15 @@ SECTIONS = {
     "environments": "environments:measure",
     "small_files": "small_files:measure",
     "directories": "directories:measure",
-    "at_rest": "at_rest:measure",
-    "feeds": "feeds:measure",
     "s3_servers": "s3_servers:measure",
+    "webhooks": "webhooks:measure",
     "nbd": "nbd_rates:measure",
     "backups": "builtin:measure_backups",
     "backup_snapshots": "backup_snapshots:measure",
 }
 SUBSECTIONS = {
     "ceph_encrypted", "ceph_link", "ceph_aged", "growth", "shared_space", "scaling", "workday",
-    "environments", "directories", "backup_snapshots",
+    "environments", "directories", "backup_snapshots", "at_rest", "feeds", "webhooks",
 }  # fmt: skip
 DIAGNOSTIC_COLUMNS = {
     "Slowest / fastest", "Control plane commits", "For idle volumes that did not move", "Volumes per node",

@@ -24,10 +24,10 @@ ARGUMENTS = {
     "disk": 1, "overlap": 1.0, "path": "/nowhere/new.pem", "enabled": True,
     "address": "tcp://127.0.0.1:1", "peer": "p", "version": "1", "mode": None,
     "pairs": [("x", b"1")], "rule": aio.Expiry(days=1), "rules": [aio.Expiry(days=1)],
-    "volumes": ["x"], "pattern": "x", "gateway": True,
+    "volumes": ["x"], "pattern": "x", "gateway": True, "url": "http://127.0.0.1:1/", "webhook": "w",
 }  # fmt: skip
 """Values for required parameters."""
-EXCLUDED_METHODS = {"list", "versions", "diff", "samples", "create_credential", "rotate_node_key"}
+EXCLUDED_METHODS = {"list", "versions", "diff", "samples", "watch", "create_credential", "rotate_node_key"}
 """Methods that send requests only when iterated, or that do other work first."""
 
 
@@ -64,6 +64,8 @@ async def test_call_to_unresponsive_store_times_out(fake, opened, bucket, kind, 
     target = {"Store": opened[1], "Bucket": bucket, "Snapshot": snapshot}[kind]
     if name in ("restore", "restore_missing", "undelete"):
         arguments = {**arguments, "names": "x"}
+    if name == "add_webhook":
+        arguments = {**arguments, "volumes": "x"}
     for timeout in (0, 0.4, 7.0):
         began = trio.current_time()
         with pytest.raises(Unavailable):
@@ -71,7 +73,7 @@ async def test_call_to_unresponsive_store_times_out(fake, opened, bucket, kind, 
         assert 0.5 * timeout <= trio.current_time() - began < timeout + 0.1
 
 
-@pytest.mark.parametrize("begin", ["list", "diff", "samples", "versions"])
+@pytest.mark.parametrize("begin", ["list", "diff", "samples", "versions", "watch"])
 async def test_iterators_time_out(fake, bucket, begin):
     snapshot = await bucket.snapshot("s")
     fake.paused |= set(fake.addresses)
@@ -80,8 +82,8 @@ async def test_iterators_time_out(fake, bucket, begin):
         if begin == "samples":
             async with snapshot.samples(timeout=3.0) as batches:
                 await anext(batches)
-        elif begin == "versions":
-            await anext(bucket.versions(timeout=3.0))
+        elif begin in ("versions", "watch"):
+            await anext(getattr(bucket, begin)(timeout=3.0))
         else:
             await anext(bucket.list(timeout=3.0) if begin == "list" else bucket.diff("s", timeout=3.0))
 

@@ -810,6 +810,13 @@ def test_inconsistent_chunks_are_not_called_redundant() -> None:
     assert (len(health.facts), health.severity, state_of(health.sentence)) == (1, 1, "readable")
 
 
+def test_stalled_subscriptions_are_named_once_per_volume():
+    stalled = (V, "late", False), (V, "lost", True), (VolumeId(99), "gone", True)
+    health = assess_cluster(five_node_cluster(), reports={1: NodeReport(stalled_feeds=stalled)}, voters=ALL)
+    [finding] = checks_by_subject(health, "subscription-stalled").values()
+    assert finding.what == mentions("'late'", "no longer advances", "'lost'", "missed")
+
+
 def test_each_code_has_a_test_here() -> None:
     names = ("health_checks", "machine_health", "class_reports", "quota_checks", "space_usage")
     names += ("credential_terms",)
