@@ -6,6 +6,7 @@ a position only when the program has finished every change before it (invariant 
 
 from __future__ import annotations
 
+import logging
 import math
 from collections import deque
 from collections.abc import Callable
@@ -28,6 +29,8 @@ from blockstore.codec.messages import (
 )
 from blockstore.errors import AlreadyExists, BlockStoreError, FeedOverflow, InvalidRequest, NotFound
 from blockstore.models.feed import FeedChange, Mark, Receipt
+
+log = logging.getLogger("blockstore.api")
 
 CONFIRM_SECONDS: Final = 1.0
 POLL_SECONDS: Final = 0.4
@@ -210,6 +213,10 @@ class FeedCursor:
         await self._store_confirmations(session, self._timeout)
         if not self._options.catches_up:
             raise _describe_overflow(subscription.spec.name)
+        log.warning(
+            "Subscription %r has missed changes, and catches up without the deletions.",
+            subscription.spec.name,
+        )
         await session.request(RestartFeed(subscription.spec.name, subscription.started), self._timeout)
 
     def _add(self, batch: ChangeBatch) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from functools import partial
 
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
@@ -19,9 +20,9 @@ lazy from blockstore.feeds.tree_paths import encode_directory
 lazy from blockstore.feeds.trees import TreeChanges
 
 
-def find_source(kind: str) -> Callable[[], ChangeSource]:
+def find_source(kind: str, *, renames: bool) -> Callable[[], ChangeSource]:
     """Return the factory of change sources for a kind of volume."""
-    return TreeChanges if kind == "tree" else ObjectChanges
+    return partial(TreeChanges, renames=renames) if kind == "tree" else ObjectChanges
 
 
 def encode_prefix(kind: str, prefix: str) -> bytes:
@@ -37,6 +38,7 @@ def new_cursor(
     since: int | None,
     confirms: bool,
     catches_up: bool,
+    renames: bool,
     idle_seconds: float | None,
     timeout: TimeLimit,
 ) -> FeedCursor:
@@ -53,7 +55,7 @@ def new_cursor(
     options = FeedOptions(
         spec, since, confirms, catches_up, math.inf if idle_seconds is None else idle_seconds
     )
-    return FeedCursor(options, find_source(kind), timeout)
+    return FeedCursor(options, find_source(kind, renames=renames), timeout)
 
 
 async def create(

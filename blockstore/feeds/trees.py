@@ -42,16 +42,20 @@ class _DirectoryWalk:
 
 
 class TreeChanges:
-    """The source for one log."""
+    """The source for one log. Without `renames`, a rename is a removal, and an addition of each new path."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, renames: bool = True) -> None:
+        self._renames = renames
         self._replay: _LogReplay | None = None
+
+    def _begin(self, session: VolumeSession, subscription: SubscriptionState, mark: Mark) -> _LogReplay:
+        return _LogReplay(session.volume, subscription, mark, self._renames)
 
     async def list_existing(
         self, session: VolumeSession, subscription: SubscriptionState, cursor: bytes, timeout: TimeLimit
     ) -> ChangeBatch:
         """List the prefix as it was when the log began."""
-        replay = self._replay = self._replay or _LogReplay(session.volume, subscription, Mark(cursor, 0))
+        replay = self._replay = self._replay or self._begin(session, subscription, Mark(cursor, 0))
         try:
             await replay.walk(session, timeout)
         except HistoryLost:  # Another consumer has finished the listing, or `FeedOverflow` follows.
@@ -63,7 +67,7 @@ class TreeChanges:
         if self._replay is None or page.position > self._replay.mark.position:
             if page.subscription.lost_after is not None:  # No path can be derived. `FeedOverflow` follows.
                 return ChangeBatch([], Mark(None, page.position + len(page.entries)))
-            self._replay = _LogReplay(session.volume, page.subscription, Mark(None, page.position))
+            self._replay = self._begin(session, page.subscription, Mark(None, page.position))
         replay = self._replay
         try:
             await replay.walk(session, timeout)
@@ -77,10 +81,10 @@ class TreeChanges:
 class _LogReplay:
     """The watched part of the tree at one position of the log, and the changes that lead there."""
 
-    def __init__(self, volume: VolumeId, subscription: SubscriptionState, mark: Mark) -> None:
+    def __init__(self, volume: VolumeId, subscription: SubscriptionState, mark: Mark, renames: bool) -> None:
         self.mark = mark
         """Everything up to here is in `_changes`, or has been taken."""
-        self._volume, self._started = volume, subscription.started
+        self._volume, self._started, self._renames = volume, subscription.started, renames
         self._paths = WatchedPaths(subscription.spec.prefix)
         self._position = mark.position  # That of the next entry.
         self._history = TreeHistory(subscription, mark.position)
@@ -219,7 +223,7 @@ class _LogReplay:
         if entry.source:
             sources, targets = paths.find_slots(entry.source), paths.find_slots(entry.key)
             is_simple = len(sources) == len(targets) == 1 and entry.state != feed.SILENT
-            if is_simple and paths.can_move(sources[0], targets[0]):
+            if self._renames and is_simple and paths.can_move(sources[0], targets[0]):
                 paths.move(sources[0], targets[0])
                 self._report("renamed", targets[0].parts, inode, inode).was = format_path(sources[0].parts)
                 return

@@ -29,6 +29,8 @@ class OpenWriters:
     def __init__(self) -> None:
         self.on_due: Callable[[], None] | None = None
         """Called when `send_closes` has something to send."""
+        self.has_lost_writes: Callable[[int], bool] = lambda ino: False
+        """Tells whether a file lacks writes. Its close is not announced until it has been rewritten."""
         self._lock = new_client_lock()
         self._n_handles: Counter[int] = Counter()
         self._held: dict[int, dict[int, int]] = {}  # By inode and writer, the sequence of the last write.
@@ -90,6 +92,7 @@ class OpenWriters:
             files = [(ino, *write) for ino in closed for write in self._held[ino].items()]
         if files and drain is not None:
             await drain()
+        files = [file for file in files if not self.has_lost_writes(file[0])]
         for batch in batched(files, CLOSED_FILES_MAX, strict=False):
             with suppress(BlockStoreError):
                 await session.request(CloseFiles(batch), timeout)

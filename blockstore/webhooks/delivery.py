@@ -34,7 +34,9 @@ class _ExistingCursor(FeedCursor):
     """A cursor that is open from the start, and so never recreates a deleted subscription."""
 
     def __init__(self, subscription: SubscriptionState, kind: str) -> None:
-        super().__init__(FeedOptions(subscription.spec, None), find_source(kind), OPERATION_SECONDS)
+        super().__init__(
+            FeedOptions(subscription.spec, None), find_source(kind, renames=False), OPERATION_SECONDS
+        )
         self._begin_log(subscription)
 
     async def store_confirmations(self, session: VolumeSession) -> None:

@@ -113,12 +113,10 @@ class EventEncoder:
 
 
 def _list_events(change: FeedChange) -> Iterator[tuple[str, str]]:
-    """Yield each event with the name that it concerns. A rename is a deletion and a creation."""
-    if change.was is not None:
-        yield DELETE, change.was
+    """Yield each event with the name that it concerns. Receivers take a creation for a complete file."""
     if change.kind == "removed":
         yield DELETE if change.version_id is None else MARKER, change.name
-    elif change.kind != "attributes":
+    elif change.kind != "attributes" and change.is_closed:
         yield PUT, change.name
 
 
@@ -127,4 +125,4 @@ def _describe_content(change: FeedChange) -> dict[str, object]:
         etag = s3_etag(info.metadata, info.sequence, crc_of_etag(info.etag), info.modified)
         return {"size": info.size, "eTag": etag}
     size = 0 if change.stat is None or change.is_directory else change.stat.st_size
-    return {"size": size, "eTag": f"{change.sequence:x}", "isClosed": change.is_closed}
+    return {"size": size, "eTag": f"{change.sequence:x}"}

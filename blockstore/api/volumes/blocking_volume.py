@@ -183,11 +183,12 @@ class BlockingWatchableVolume[SnapshotT](BlockingVolumeBase[SnapshotT]):
         since: int | None = None,
         confirm: bool = True,
         catch_up: bool = False,
+        renames: bool = True,
         idle_timeout: float | None = None,
         timeout: TimeLimit = OPERATION_SECONDS,
     ) -> BlockingFeed:
         self._check_watchable()
-        arguments = prefix, subscription, existing, since, confirm, catch_up, idle_timeout, timeout
+        arguments = prefix, subscription, existing, since, confirm, catch_up, renames, idle_timeout, timeout
         cursor = new_cursor(self._view.kind, *arguments)
         return BlockingFeed(lambda work: self._run(lambda volume: work(volume._session)), cursor)
 

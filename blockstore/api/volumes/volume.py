@@ -219,6 +219,7 @@ class WatchableVolume[SnapshotT](VolumeBase[SnapshotT]):
         since: int | None = None,
         confirm: bool = True,
         catch_up: bool = False,
+        renames: bool = True,
         idle_timeout: float | None = None,
         timeout: TimeLimit = OPERATION_SECONDS,
     ) -> Feed:
@@ -237,6 +238,7 @@ class WatchableVolume[SnapshotT](VolumeBase[SnapshotT]):
             confirm: If False, only `FeedChange.confirm` confirms a change. Use this for pools and batches.
             catch_up: Instead of raising `FeedOverflow`, report what was written since as added. A file tree
                 reports everything.
+            renames: If False, a file tree reports the old path as removed, and each new path as added.
             idle_timeout: End the iteration after this many seconds without a change.
             timeout: The time limit in seconds for each request, including retries.
 
@@ -246,7 +248,7 @@ class WatchableVolume[SnapshotT](VolumeBase[SnapshotT]):
             ReadOnlyVolume: The volume is a mirror, or its changes now happen in another store.
         """
         self._check_watchable()
-        arguments = prefix, subscription, existing, since, confirm, catch_up, idle_timeout, timeout
+        arguments = prefix, subscription, existing, since, confirm, catch_up, renames, idle_timeout, timeout
         return Feed(self._session, subscriptions.new_cursor(self._view.kind, *arguments))
 
     async def create_subscription(

@@ -190,9 +190,9 @@ class MountBackgroundTasks:
             await is_due.wait()
 
     async def _send_closes(self) -> None:
-        await self._state.tree.names.writers.send_closes(
-            self._state.tree.session, TIMEOUT_SECONDS, self._state.access.batches.drain
-        )
+        state, writers = self._state, self._state.tree.names.writers
+        writers.has_lost_writes = state.incomplete.marks.__contains__
+        await writers.send_closes(state.tree.session, TIMEOUT_SECONDS, state.access.batches.drain)
 
     async def maintain_orphans(self) -> None:
         """Periodically renew this mount's holds. A writable mount also deletes dead clients' orphans."""

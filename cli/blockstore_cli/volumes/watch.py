@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import time
@@ -20,11 +21,13 @@ from blockstore_cli.settings import CommandGroup, StoreCommand, example, setting
 from blockstore_cli.signals import interrupt_on_termination
 from blockstore_cli.volumes.kinds import open_volume
 
+type Watchable = blockstore.Bucket | blockstore.FileTree
+
 KINDS = "added", "changed", "removed", "attributes", "renamed"
 EXISTING_HELP = "Begin a new subscription with what exists. This is the default if it has a name."
 
 
-def _open(store: blockstore.Store, name: str) -> blockstore.Bucket | blockstore.FileTree:
+def _open(store: blockstore.Store, name: str) -> Watchable:
     _, volume = open_volume(store, name)
     if isinstance(volume, blockstore.BlockDevice):
         raise InvalidRequest(f"{name!r} is a block device, which has no subscriptions.")
@@ -34,7 +37,7 @@ def _open(store: blockstore.Store, name: str) -> blockstore.Bucket | blockstore.
 @click.command(
     cls=StoreCommand,
     is_server=True,
-    epilog=example("blockstore watch photos:incoming/ --subscription thumbnails --kind added -- ./resize"),
+    epilog=example("blockstore watch photos:incoming/ --subscription thumbnails -- ./resize"),
 )
 @click.argument("address", metavar="VOLUME[:PREFIX]")
 @click.argument("command", nargs=-1, metavar="[-- COMMAND]")
@@ -54,31 +57,43 @@ def watch(
 ) -> None:
     """Print each change of a bucket or file tree, or run a command for it.
 
-    COMMAND runs without a shell. It gets VOLUME:NAME as its last argument, and the variables CHANGE_KIND,
-    CHANGE_NAME, CHANGE_WAS and CHANGE_ID. If it fails, the watch exits with its code, and the change stays
-    unconfirmed. A printed change is confirmed even if the pipe's reader never handles it.
+    Without --kind, COMMAND runs for each new or changed file that is closed and still exists. It gets
+    VOLUME:NAME as its last argument, without a shell, and each JSON field in a variable such as CHANGE_KIND.
+    If it fails, the watch exits with its code, and the change stays unconfirmed. A printed change is
+    confirmed even if the pipe's reader never handles it.
     """
     place = parse_writable_address(address)
-    with (
-        interrupt_on_termination(),
-        settings().open() as store,
-        _open(store, place.bucket).watch(
+    with interrupt_on_termination(), settings().open() as store:
+        volume = _open(store, place.bucket)
+        with volume.watch(
             place.name,
             subscription=subscription,
             existing=existing,
             catch_up=catch_up,
+            renames="renamed" in kinds if kinds else not command,
             idle_timeout=0 if no_wait else None,
-        ) as changes,
-    ):
-        print_notice(f"Watching {escape_name(address)}.")
-        for change in changes:
-            if kinds and change.kind not in kinds:
-                continue
-            if command:
-                _run(command, place.bucket, change)
-            else:
-                was = f"{escape_name(change.was)} -> " if change.was else ""
-                print_result(_report(change), f"{change.kind} {was}{escape_name(change.name)}")
+        ) as changes:
+            print_notice(f"Watching {escape_name(address)}.")
+            for change in changes:
+                if kinds and change.kind not in kinds:
+                    continue
+                if not command:
+                    was = f"{escape_name(change.was)} -> " if change.was else ""
+                    print_result(_report(change), f"{change.kind} {was}{escape_name(change.name)}")
+                elif kinds:
+                    _exit_if_failed(_run(command, volume.name, change), change)
+                else:
+                    _handle_arrival(command, volume, change)
+
+
+def _handle_arrival(command: Sequence[str], volume: Watchable, change: blockstore.FeedChange) -> None:
+    """Run the command for a complete file. If the file is gone, a later change says where it went."""
+    if change.kind not in ("added", "changed") or change.is_directory:
+        return
+    if not change.is_closed:
+        print_notice(f"Skipping {escape_name(change.name)}, which is still open or incomplete.")
+    elif volume.exists(change.name) and (code := _run(command, volume.name, change)):
+        _exit_if_failed(code if volume.exists(change.name) else 0, change)
 
 
 def _report(change: blockstore.FeedChange) -> dict[str, Any]:
@@ -87,17 +102,23 @@ def _report(change: blockstore.FeedChange) -> dict[str, Any]:
     return {field: getattr(change, field) for field in fields} | {"size": size}
 
 
-def _run(command: Sequence[str], volume: str, change: blockstore.FeedChange) -> None:
-    """Run the command, or exit. The volume's name keeps the last argument from looking like an option."""
-    variables = {
-        f"CHANGE_{field.upper()}": getattr(change, field) or "" for field in ("kind", "name", "was", "id")
-    }
+def _run(command: Sequence[str], volume: str, change: blockstore.FeedChange) -> int:
+    """Return the command's exit code. The volume's name keeps its argument from looking like an option."""
+    fields = _report(change).items()
+    variables = {f"CHANGE_{field.upper()}": _format_variable(value) for field, value in fields}
     try:
-        code = subprocess.call(
+        return subprocess.call(
             [*command, f"{volume}:{change.name}"], env=os.environ | variables, stdin=subprocess.DEVNULL
         )
     except OSError as error:
         raise of_path(error, command[0]) from error
+
+
+def _format_variable(value: object) -> str:
+    return value if isinstance(value, str) else "" if value is None else json.dumps(value)
+
+
+def _exit_if_failed(code: int, change: blockstore.FeedChange) -> None:
     if code:
         print_notice(f"The command failed for {escape_name(change.name)}, so that change is not confirmed.")
         raise click.exceptions.Exit(code if code > 0 else 128 - code)

@@ -7,6 +7,8 @@ from functools import partial
 import pytest
 
 import blockstore
+from blockstore.volume.journal import feeds
+from blockstore.volume.serving import subscriptions
 from tests.support.command_line import command, mentions
 
 __all__ = ["command"]
@@ -70,3 +72,57 @@ def test_tree_reports_renames(run):
     run("fs", "mkdir", "home:/in/a")
     run("fs", "mv", "home:/in/a", "home:/in/b")
     assert watch().out == "added /in/a\nrenamed /in/a -> /in/b\n"
+
+
+def test_command_gets_files_under_their_final_names(run, tmp_path):
+    with blockstore.open(tmp_path / "store") as store:
+        tree = store.create_file_tree("home")
+        tree.mkdir("/in/stage", parents=True)
+        tree.create_subscription("s", "/in")
+        tree.write("/in/stage/.a.tmp", b"1")
+        tree.rename("/in/stage/.a.tmp", "/in/stage/a")
+        tree.rename("/in/stage", "/in/final")
+    run(
+        "watch",
+        "home:/in",
+        "--subscription",
+        "s",
+        "--no-wait",
+        "--",
+        sys.executable,
+        "-c",
+        SCRIPT,
+        tmp_path / "log",
+    )
+    assert json.loads((tmp_path / "log").read_text()) == ["home:/in/final/a", "added", "/in/final/a"]
+
+
+def test_command_waits_until_an_overdue_file_is_closed(run, tmp_path, monkeypatch):
+    monkeypatch.setattr(subscriptions, "CHECK_SECONDS", 0.05)
+    monkeypatch.setattr(subscriptions, "OPEN_FILE_SECONDS", 0.0)
+    log = tmp_path / "log"
+    watch = partial(
+        run, "watch", "home", "--subscription", "s", "--no-wait", "--", sys.executable, "-c", SCRIPT, log
+    )
+    with blockstore.open(tmp_path / "store") as store:
+        tree = store.create_file_tree("home")
+        tree.create_subscription("s", existing=False)
+        with tree.watch() as changes, tree.open("/a", "wb") as file:
+            file.write(b"1")
+            file.flush()
+            assert not next(changes).is_closed
+            assert mentions(watch().err, "still open")
+            assert not log.exists()
+        watch()
+    assert json.loads(log.read_text())[0] == "home:/a"
+
+
+def test_catching_up_warns_about_deletions(run, monkeypatch, caplog):
+    monkeypatch.setattr(feeds, "BACKLOG_BYTES_MAX", 0)
+    run("subscription", "create", "photos", "s", "--no-existing")
+    run("rm", "photos:other")
+    run("watch", "photos", "--subscription", "s", "--no-wait", code=65)
+    assert mentions(
+        run("watch", "photos", "--subscription", "s", "--no-wait", "--catch-up").err + caplog.text,
+        "deletions",
+    )

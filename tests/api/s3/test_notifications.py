@@ -239,3 +239,6 @@ def test_tree_reports_paths_as_keys(store, add_receiver):
     tree.rename("/in/a", "/in/b")
     assert receiver.wait_for("Put in/b") == ["Put in/d/", "Put in/a", "Delete in/a", "Put in/b"]
     assert receiver.documents[-1]["Records"][0]["s3"]["object"]["size"] == 3
+    tree.rename("/in/b", "/in/d/b")
+    tree.rename("/in/d", "/in/e")
+    assert receiver.wait_for("Put in/e/b")[-3:] == ["Delete in/d/", "Put in/e/", "Put in/e/b"]

@@ -1,7 +1,9 @@
 """What a subscription receives from mounts."""
 
+import os
 import signal
 import subprocess
+from contextlib import suppress
 
 import pytest
 
@@ -65,3 +67,22 @@ def test_file_of_a_killed_mount_is_reported_as_not_closed(mount, tmp_path, monke
         monkeypatch.setattr(subscriptions, "OPEN_FILE_SECONDS", 0.0)
         with tree.watch(subscription="s", idle_timeout=LIMIT_SECONDS) as changes:
             assert receive(changes) == ("added", "/log", False, 2)
+
+
+def test_file_with_lost_writes_arrives_only_once_it_is_rewritten(store, store_path, mount):
+    tree = store.create_file_tree("lossy")
+    directory = mount(store_path, tree.name).directory
+    with tree.watch(idle_timeout=LIMIT_SECONDS) as changes:
+        descriptor = os.open(directory / "a", os.O_WRONLY | os.O_CREAT)
+        os.write(descriptor, bytes(2_000_000))
+        os.fsync(descriptor)
+        tree.set_quota("1M")
+        with suppress(OSError):
+            os.write(descriptor, bytes(500_000))
+        with pytest.raises(OSError, match="space"):
+            os.close(descriptor)
+        tree.set_quota("1G")
+        (directory / "b").write_bytes(b"1")
+        assert receive(changes) == ("added", "/b", True, 1)
+        (directory / "a").write_bytes(b"12")
+        assert receive(changes) == ("added", "/a", True, 2)
