@@ -153,6 +153,7 @@ def test_scraped_metrics_match_documentation(command: CommandRunner) -> None:
     command("bucket", "create", "once2", "--policy", "replicated(1)")  # This triggers a health check.
     command("put", __file__, "once2:x")
     command("bucket", "set-quota", "once2", "--bytes", "1G", "--objects", "100")
+    command("subscription", "create", "once2", "s")
     with blockstore.connect() as store:
         store._bridge.run(lambda opened: add_failing_mirror(opened, "once2"))
         store._note_backup_run("/backups", "", 1, "succeeded", "")
