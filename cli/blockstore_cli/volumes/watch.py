@@ -92,8 +92,8 @@ def _handle_arrival(command: Sequence[str], volume: Watchable, change: blockstor
         return
     if not change.is_closed:
         print_notice(f"Skipping {escape_name(change.name)}, which is still open or incomplete.")
-    elif volume.exists(change.name) and (code := _run(command, volume.name, change)):
-        _exit_if_failed(code if volume.exists(change.name) else 0, change)
+    elif volume.exists(change.name):
+        _exit_if_failed(_run(command, volume.name, change), change)
 
 
 def _report(change: blockstore.FeedChange) -> dict[str, Any]:

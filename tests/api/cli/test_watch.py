@@ -126,3 +126,10 @@ def test_catching_up_warns_about_deletions(run, monkeypatch, caplog):
         run("watch", "photos", "--subscription", "s", "--no-wait", "--catch-up").err + caplog.text,
         "deletions",
     )
+
+
+def test_command_that_fails_after_removing_its_file_fails_the_watch(run, tmp_path):
+    script = "import blockstore, sys; del blockstore.open(sys.argv[1]).bucket('photos')['other']; sys.exit(3)"
+    command_line = sys.executable, "-c", script, tmp_path / "store"
+    run("watch", "photos:other", "--subscription", "s", "--no-wait", "--", *command_line, code=3)
+    run("stat", "photos:other", code=66)
