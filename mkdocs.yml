@@ -59,6 +59,7 @@ nav:
   - Guides:
       - guides/python.md
       - guides/objects.md
+      - guides/undo.md
       - guides/snapshots.md
       - guides/versioning.md
       - guides/expiry.md

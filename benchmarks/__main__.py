@@ -38,6 +38,7 @@ SECTIONS = {
     "embedded": "builtin:measure_embedded",
     "at_rest": "at_rest:measure",
     "feeds": "feeds:measure",
+    "undo": "undo:measure",
     "training": "training_rates:measure",
     "routes": "read_routes:measure",
     "scaling": "read_scaling:measure",
@@ -54,7 +55,7 @@ SECTIONS = {
 }
 SUBSECTIONS = {
     "ceph_encrypted", "ceph_link", "ceph_aged", "growth", "shared_space", "scaling", "workday",
-    "environments", "directories", "backup_snapshots", "at_rest", "feeds", "webhooks",
+    "environments", "directories", "backup_snapshots", "at_rest", "feeds", "webhooks", "undo",
 }  # fmt: skip
 DIAGNOSTIC_COLUMNS = {
     "Slowest / fastest", "Control plane commits", "For idle volumes that did not move", "Volumes per node",

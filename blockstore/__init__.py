@@ -94,6 +94,7 @@ if TYPE_CHECKING:
         StoreLocked,
         TakenOver,
         Unavailable,
+        UndoIncomplete,
     )
     from blockstore.expiry.results import Expired, ExpiryStatus, ExpiryUndone
     from blockstore.expiry.rules import Expiry
@@ -115,6 +116,7 @@ if TYPE_CHECKING:
     )
     from blockstore.objects.object_file import ObjectReader, ObjectWriter
     from blockstore.runtime.machine.malloc_tuning import keep_freed_memory
+    from blockstore.undo.results import UndoableCommand, UndoResult
     from blockstore.webhooks.results import Webhook, WebhookDelivery
 
 if sys.platform == "win32":
@@ -172,6 +174,8 @@ _EXPORT_MODULES = {
     "BlockingFeed": "blockstore.feeds.iterators",
     "FeedChange": "blockstore.models.feed",
     "Subscription": "blockstore.models.feed",
+    "UndoableCommand": "blockstore.undo.results",
+    "UndoResult": "blockstore.undo.results",
     "FeedOverflow": "blockstore.errors",
     "Remainder": "blockstore.codec.messages",
     "MigratedVolume": "blockstore.migration.results",
@@ -207,6 +211,7 @@ _EXPORT_MODULES = {
     "PreconditionFailed": "blockstore.errors",
     "QuorumLost": "blockstore.errors",
     "ErasureIncomplete": "blockstore.errors",
+    "UndoIncomplete": "blockstore.errors",
     "SnapshotHeld": "blockstore.errors",
     "StoreLocked": "blockstore.errors",
     "TakenOver": "blockstore.errors",
@@ -291,6 +296,9 @@ __all__ = [
     "FeedChange",
     "FeedOverflow",
     "Subscription",
+    "UndoableCommand",
+    "UndoResult",
+    "UndoIncomplete",
     "Remainder",
     "MigratedVolume",
     "Migration",

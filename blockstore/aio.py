@@ -48,6 +48,7 @@ from blockstore.errors import (
     StoreLocked,
     TakenOver,
     Unavailable,
+    UndoIncomplete,
 )
 from blockstore.expiry.results import Expired, ExpiryStatus, ExpiryUndone
 from blockstore.expiry.rules import Expiry
@@ -72,6 +73,7 @@ from blockstore.objects.object_reader import ObjectReader
 from blockstore.objects.reading import Listing
 from blockstore.trees.file_handle import TreeFile
 from blockstore.trees.metadata import TreeEntry
+from blockstore.undo.results import UndoableCommand, UndoResult
 from blockstore.webhooks.results import Webhook, WebhookDelivery
 
 __all__ = [
@@ -130,6 +132,9 @@ __all__ = [
     "FeedChange",
     "FeedOverflow",
     "Subscription",
+    "UndoableCommand",
+    "UndoResult",
+    "UndoIncomplete",
     "Remainder",
     "MigratedVolume",
     "Migration",

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, BinaryIO, Literal, Self, cast, overload
 from blockstore.api.bucket_versions import VersionMethods
 from blockstore.api.snapshot import Snapshot
 from blockstore.api.volumes.quotas import QuotaVolume
-from blockstore.api.volumes.volume import WatchableVolume, ignore_progress
+from blockstore.api.volumes.undoing import UndoableVolume
+from blockstore.api.volumes.volume import ignore_progress
 from blockstore.arguments.boundary import check_methods
 from blockstore.client.history import (
     ChangeCursor,
@@ -149,7 +150,7 @@ class Batch(ProgramBatch, NeedsAsyncWith, NeedsNoAwait):
 
 @public("blockstore.aio")
 @check_methods
-class Bucket(ReadMethods, VersionMethods, WatchableVolume[Snapshot], QuotaVolume[Snapshot]):
+class Bucket(ReadMethods, VersionMethods, UndoableVolume[Snapshot], QuotaVolume[Snapshot]):
     """A collection of named objects.
 
     Get one from `Store.bucket` or `Store.create_bucket`. Every write is durable when its method returns.

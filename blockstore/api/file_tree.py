@@ -13,7 +13,8 @@ from contextlib import asynccontextmanager
 from functools import partial
 
 from blockstore.api.volumes.quotas import QuotaVolume
-from blockstore.api.volumes.volume import WatchableVolume, ignore_progress
+from blockstore.api.volumes.undoing import UndoableVolume
+from blockstore.api.volumes.volume import ignore_progress
 from blockstore.arguments.boundary import check_methods
 from blockstore.arguments.sizes import Size, to_size_bytes
 from blockstore.client.history import SnapshotSelector
@@ -55,6 +56,8 @@ from blockstore.trees.path_locks import acquire_lock, keep_renewed, release_lock
 from blockstore.trees.removal import OnRemoved, remove_tree
 from blockstore.trees.rollback import OnRestored, roll_back
 from blockstore.trees.walking import TreeWalker
+lazy from blockstore.undo.operations import NewReversal
+lazy from blockstore.undo.trees import TreeReversal
 
 
 def check_live(record: SnapshotRecord | None) -> None:
@@ -64,7 +67,7 @@ def check_live(record: SnapshotRecord | None) -> None:
 
 @public("blockstore.aio")
 @check_methods
-class FileTree(WatchableVolume["FileTree"], QuotaVolume["FileTree"]):
+class FileTree(UndoableVolume["FileTree"], QuotaVolume["FileTree"]):
     """A POSIX-style file system with directories, files and links.
 
     Get one from `Store.file_tree` or `Store.create_file_tree`. The methods `snapshot` and `at` return a
@@ -97,6 +100,10 @@ class FileTree(WatchableVolume["FileTree"], QuotaVolume["FileTree"]):
 
     def _check_watchable(self) -> None:
         check_live(self._record)
+
+    def _new_reversal(self, timeout: TimeLimit) -> NewReversal:
+        folders: dict[int, int] = {}
+        return lambda log, on_restored: TreeReversal(self._context, folders, log, on_restored, timeout)
 
     def _for_user(self, who: PosixUser | None) -> FileTree:
         """Make this new handle show what a mount shows to `who`, if given, and return it."""

@@ -14,6 +14,8 @@ from blockstore.config import OPERATION_SECONDS
 from blockstore.models.tree_rules import SUPERUSER as SUPERUSER
 from blockstore.models.tree_rules import PosixUser as PosixUser
 from blockstore.models.tree_rules import ResolvedPath as ResolvedPath
+lazy from blockstore.undo.command import CommandScope as CommandScope
+lazy from blockstore.undo.command import UndoTerms as UndoTerms
 
 if TYPE_CHECKING:
     from blockstore.api import blocking_tree
@@ -21,6 +23,8 @@ if TYPE_CHECKING:
     from blockstore.api.bridge import Bridge
     from blockstore.api.file_tree import FileTree
     from blockstore.api.store_methods.base import StoreBase, StoreResources
+    from blockstore.api.volumes.blocking_volume import BlockingVolumeBase
+    from blockstore.api.volumes.volume import VolumeBase
     from blockstore.client.session import VolumeSession
     from blockstore.codec.messages import SnapshotRecord, VolumeView
     from blockstore.trees.client_state import TreeClientState
@@ -95,6 +99,18 @@ def run_on_objects[T](
 ) -> T:
     """Run `work` with the session of a blocking bucket or snapshot, and the sequence that it shows or 0."""
     return objects._run_in_session(lambda session: work(session, objects._at))
+
+
+def session_of(volume: VolumeBase[Any]) -> VolumeSession:
+    """Return the session of an async bucket, block device or file tree."""
+    return volume._session
+
+
+def run_on_volume[T](
+    volume: BlockingVolumeBase[Any], work: Callable[[VolumeSession], Coroutine[Any, Any, T]]
+) -> T:
+    """Run `work` with the session of a blocking volume, and block until it returns."""
+    return volume._run(lambda async_volume: work(async_volume._session))
 
 
 def check_in_scope(handle: BlockingHandle, name: str) -> None:

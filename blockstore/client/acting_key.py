@@ -1,11 +1,17 @@
-"""The S3 access key on whose behalf a gateway's current task sends requests, for the audit trail."""
+"""On whose behalf the current task sends requests: a gateway's S3 access key, and an undoable command."""
 
 from __future__ import annotations
 
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
+lazy from collections.abc import Mapping
+
+lazy from blockstore.codec.messages import CommandTag
+lazy from blockstore.ids import VolumeId
 
 ACTING_KEY: ContextVar[str] = ContextVar("acting_key", default="")
+COMMAND_TAGS: ContextVar[Mapping[VolumeId, CommandTag] | None] = ContextVar("command_tags", default=None)
+"""The tag for each volume that has admitted the command (`undo/command.py`)."""
 
 
 def acting_for(access_key: str) -> AbstractContextManager[None]:

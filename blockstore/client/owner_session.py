@@ -21,7 +21,7 @@ from typing import Any
 
 from blockstore import config
 from blockstore.chunk.watermark import ChunkWatermark
-from blockstore.client.acting_key import ACTING_KEY
+from blockstore.client.acting_key import ACTING_KEY, COMMAND_TAGS
 from blockstore.client.cluster import (
     HEDGE_SECONDS,
     AttemptLog,
@@ -386,6 +386,7 @@ class OwnerSession:
             op,
             ACTING_KEY.get(),
             self._watermark.oldest,
+            tags.get(self.volume) if (tags := COMMAND_TAGS.get()) else None,
         )
 
     # --- Owner discovery

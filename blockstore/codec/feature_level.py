@@ -18,7 +18,7 @@ LEVELS: Final = {
     9: (
         "Restoring snapshots from a backup; later times for replaced objects; outcomes of backup runs; "
         "reclaiming what no clone reads; expiry, last use and further rights of credentials; separate audit "
-        "logs; erasing deleted data; subscriptions; webhooks."
+        "logs; erasing deleted data; subscriptions; webhooks; undo."
     ),
 }
 
@@ -42,6 +42,7 @@ LEVEL_WITH_FEEDS: Final = 9
 LEVEL_WITH_OBJECT_TIMES: Final = 9
 LEVEL_WITH_SEPARATE_AUDIT_LOGS: Final = 9
 LEVEL_WITH_SNAPSHOT_IMPORTS: Final = 9
+LEVEL_WITH_UNDO: Final = 9
 LEVEL_WITH_WEBHOOKS: Final = 9
 
 

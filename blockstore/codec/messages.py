@@ -244,7 +244,7 @@ WireMessage = (
     | FetchBucketSettings | BucketSettings | SetBucketSetting
     | EraseVolume | ErasureProgress | PlanErasure | ErasurePlan | RecordErasure | InspectDisk | DiskContents
     | Subscribe | Unsubscribe | ConfirmFeed | RestartFeed | ReadFeed | FeedPage
-    | ListSubscriptions | SubscriptionStates
+    | ListSubscriptions | SubscriptionStates | FetchUndo | UndoState | ListUndo | CloseUndo
     | FetchWebhooks | Webhooks | SetWebhook | ReportDelivery
 )  # fmt: skip
 """The messages sent over RPC connections."""

@@ -287,25 +287,25 @@ def unlink(resolved: ResolvedPath, user: PosixUser, now: int, *, is_open: bool =
     change = TreeTransaction()
     change.rely_on(resolved)
     change.drop(resolved.key, resolved.entry)
-    _drop_link(change, resolved, inode, now, is_open=is_open)
+    drop_link(change, resolved.key, resolved.inode_key, inode, now, is_open=is_open)
     change.touch(resolved.directory.ino, now, -1)
     return change
 
 
-def _drop_link(
-    change: TreeTransaction, resolved: ResolvedPath, inode: Inode, now: int, *, is_open: bool
+def drop_link(
+    change: TreeTransaction, key: bytes, storage_key: bytes, inode: Inode, now: int, *, is_open: bool = False
 ) -> None:
-    """Decrement the link count, and delete or orphan the inode if this was its last link."""
+    """Decrement the link count, and delete or orphan the inode if the entry at `key` was its last link."""
     change.retires_names |= inode.is_link or inode.links > 1
-    if resolved.inode_key != resolved.key and inode.links > 1:
-        change.bounds.append((resolved.inode_key, LINKS, 2, 1 << 40))
-        change.take(resolved.inode_key, resolved.inode_key, ((LINKS, ADD, -1), (CTIME, SET, now)))
+    if storage_key != key and inode.links > 1:
+        change.bounds.append((storage_key, LINKS, 2, 1 << 40))
+        change.take(storage_key, storage_key, ((LINKS, ADD, -1), (CTIME, SET, now)))
         return
-    if resolved.inode_key != resolved.key:
-        change.bounds.append((resolved.inode_key, LINKS, 1, 1))
-    keep_as_orphan(change, resolved.inode_key, inode, now, is_open=is_open)
-    if resolved.inode_key != resolved.key:
-        change.drop(resolved.inode_key)
+    if storage_key != key:
+        change.bounds.append((storage_key, LINKS, 1, 1))
+    keep_as_orphan(change, storage_key, inode, now, is_open=is_open)
+    if storage_key != key:
+        change.drop(storage_key)
 
 
 def is_read_in_parts(inode: Inode) -> bool:
@@ -396,7 +396,7 @@ def rename(
         _drop_directory(change, existing)
         change.touch(target.directory.ino, now)
     else:
-        _drop_link(change, target, existing, now, is_open=is_open)
+        drop_link(change, target.key, target.inode_key, existing, now, is_open=is_open)
         change.touch(target.directory.ino, now)
     return change
 

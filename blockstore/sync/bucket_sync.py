@@ -6,7 +6,7 @@ confirmation. An interrupted copy can be repeated: it skips the files that are a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from functools import partial
@@ -98,6 +98,8 @@ class BucketPlan:
     left_out: list[SkippedEntry]
     spellings: Mapping[str, str] = field(default_factory=dict)
     """The local paths that the source spells differently."""
+    vanishing: frozenset[str] = frozenset()
+    """The top-level folders in which something is deleted, and which the source lacks."""
 
 
 async def plan_sync(
@@ -137,7 +139,12 @@ async def plan_sync(
         len(sources) - len(changes),
         left_out,
         spellings,
+        _top_folders(to_delete) - _top_folders(sources) if to_delete else frozenset(),
     )
+
+
+def _top_folders(names: Iterable[str]) -> frozenset[str]:
+    return frozenset(name.partition("/")[0] for name in names if "/" in name)
 
 
 def _respell_targets(

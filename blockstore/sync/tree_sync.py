@@ -213,6 +213,17 @@ class TreeMirror:
         """The extraneous paths that stay until the copy is complete."""
         return [self._path(name) for name in self._extraneous.others]
 
+    def deletes_folder(self, name: str) -> bool:
+        """Return True if the target has a top-level directory of this name that the source lacks."""
+        if not any(each.partition("/")[0] == name for each in self._extraneous.others):
+            return False
+        entry = self._planner.list_target("").get(name)
+        return (
+            entry is not None
+            and self._planner.is_directory(entry)
+            and name not in self._planner.list_source("")
+        )
+
     def execute(self) -> Copied:
         """Copy the source, delete extraneous target entries, and return the copy's totals."""
         for step in sync_steps(self._extraneous, self._run_copy, self._clear):

@@ -41,6 +41,7 @@ from blockstore.sync.walker import list_directory
 from blockstore.trees.atomic_write import AtomicFileWriter, NewTreeEntry
 from blockstore.trees.metadata import TreeEntry
 from blockstore.trees.walking import TreeWalker
+from blockstore.undo.command import outside_command
 
 FATAL_UPLOAD_ERRNOS = frozenset({errno.EMFILE, errno.ENFILE})
 
@@ -352,7 +353,7 @@ class _TreeUpload:
             with hide_temp_path(path, temp_path):
                 self._tree.rename(temp_path, path)
         except BaseException:
-            with suppress(FileNotFoundError):
+            with suppress(FileNotFoundError), outside_command():
                 self._tree.unlink(temp_path)
             raise
 

@@ -63,6 +63,7 @@ COMMANDS = {
     "mv": CommandEntry("files.mv:mv", "Rename objects or move them to another bucket."),
     "import": CommandEntry("files.s3_import:import_from_s3", "Import objects from an S3 bucket."),
     "rm": CommandEntry("files.objects:rm", "Delete objects."),
+    "undo": CommandEntry("volumes.undo:undo", "Bring back what a command has deleted or replaced."),
     "watch": CommandEntry(
         "volumes.watch:watch", "Print each change of a bucket or file tree, or run a command for it."
     ),
@@ -122,7 +123,7 @@ TOPICS = {
     "Block devices": ("block",),
     "Changes": ("watch", "subscription", "webhook"),
     "Gateways": ("s3", "nbd", "csi"),
-    "Snapshots and backups": ("snapshot", "log", "restore", "schedule", "backup", "archive"),
+    "Snapshots and backups": ("undo", "snapshot", "log", "restore", "schedule", "backup", "archive"),
     "Cluster administration": (
         "cluster",
         "df",

@@ -9,6 +9,7 @@ from functools import update_wrapper
 from typing import Any, Concatenate, Protocol
 
 from blockstore.api.volumes import volume as async_volume
+from blockstore.api.volumes.undoing import UndoableVolume
 from blockstore.arguments.boundary import check_methods
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import VolumeView
@@ -195,3 +196,7 @@ class BlockingWatchableVolume[SnapshotT](BlockingVolumeBase[SnapshotT]):
     create_subscription = blocking_method(async_volume.WatchableVolume.create_subscription)
     subscriptions = blocking_method(async_volume.WatchableVolume.subscriptions)
     delete_subscription = blocking_method(async_volume.WatchableVolume.delete_subscription)
+    undo = blocking_method(UndoableVolume.undo)
+    undoable_commands = blocking_method(UndoableVolume.undoable_commands)
+    discard_undo = blocking_method(UndoableVolume.discard_undo)
+    set_undo = blocking_method(UndoableVolume.set_undo)

@@ -239,6 +239,7 @@ class LimitRecord(_Record, frozen=True, tag=83):
     n_volumes: int | None
     is_reached: bool = False  # The leader has found at least `n_bytes` in use, so owners refuse growth.
     headroom: int | None = 0  # The bytes that clients may buffer. None if the limit is far away.
+    is_crowded: bool = False  # What undo keeps fills the rest, and must give way. Level 9.
 
 
 class ReplacementGrantRecord(_Record, frozen=True, tag=48):

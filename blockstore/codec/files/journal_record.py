@@ -431,6 +431,37 @@ class FeedRecord(_Record, frozen=True, tag=72):
     is_tree: bool = False
 
 
+class CommandRecord(_Record, frozen=True, tag=73):
+    """A notice that the next record belongs to an undoable command (`volume/journal/undo.py`). Level 9."""
+
+    request: RequestId  # That of the next record.
+    command: bytes
+    user: str
+    text: str
+    time: float
+    is_undo: bool
+    is_tree: bool
+    has_room: bool  # If not, the command is closed as soon as it destroys something.
+
+
+class CommandsClosedRecord(_Record, frozen=True, tag=74):
+    """The end of undoable commands, with the fields of `CloseUndo` and their new state. Level 9."""
+
+    request: RequestId
+    settled: int
+    commands: tuple[tuple[bytes, int], ...]
+    state: int
+    oldest: float = 0.0  # If set, no other command is older than this Unix time.
+
+
+class UndoSweptRecord(_Record, frozen=True, tag=76):
+    """The owner's removal of keys that no command needs. Level 9."""
+
+    keys: tuple[bytes, ...]
+    swept: tuple[tuple[bytes, int], ...] = ()  # The garbage ranges that are now empty.
+    unwatched: tuple[tuple[int, int], ...] = ()  # Data IDs without any key from before a sequence.
+
+
 class AuditStamp(_Record, frozen=True):
     """Who requested an audited record, and which events it produces (`volume/serving/audit.py`)."""
 
@@ -506,6 +537,12 @@ class AuditedVersionsRecord(VersionsRecord, frozen=True, tag=67):
     stamp: AuditStamp = _NO_STAMP
 
 
+class AuditedCommandsClosedRecord(CommandsClosedRecord, frozen=True, tag=75):
+    """The discarding of undoable commands, which leaves an audit event if it succeeds. Level 9."""
+
+    stamp: AuditStamp = _NO_STAMP
+
+
 AuditedRecord = (
     AuditedDeleteRecord
     | AuditedBatchRecord
@@ -517,6 +554,7 @@ AuditedRecord = (
     | AuditedRoleRecord
     | AuditedRevisionRecord
     | AuditedVersionsRecord
+    | AuditedCommandsClosedRecord
 )
 
 AUDITED_TYPES: dict[type, type[AuditedRecord]] = {
@@ -530,6 +568,7 @@ AUDITED_TYPES: dict[type, type[AuditedRecord]] = {
     RoleRecord: AuditedRoleRecord,
     RevisionRecord: AuditedRevisionRecord,
     VersionsRecord: AuditedVersionsRecord,
+    CommandsClosedRecord: AuditedCommandsClosedRecord,
 }
 """The audited variant of each record type that has one."""
 
@@ -557,6 +596,7 @@ RequestRecord = (
     | VersionsRecord
     | MirroredVersionsRecord
     | FeedRecord
+    | CommandsClosedRecord
     | AuditedRecord
 )
 """Records that a session requested. Their results are remembered for deduplication."""
@@ -579,6 +619,8 @@ JournalRecord = (
     | ControlCopyRecord
     | SkipRecord
     | HiddenKeyDroppedRecord
+    | CommandRecord
+    | UndoSweptRecord
 )
 
 
@@ -614,8 +656,10 @@ def replay_cost(record: JournalRecord) -> int:
         return len(record.changes) + len(record.conditions)
     if isinstance(record, ControlCopyRecord):
         return 0
-    if isinstance(record, RestoreRecord):
-        return len(record.keys)
+    if isinstance(record, RestoreRecord | UndoSweptRecord):
+        return max(1, len(record.keys))
+    if isinstance(record, CommandsClosedRecord):
+        return max(1, len(record.commands))
     if isinstance(record, ChangeRecord):
         return len(record.mutations) + len(record.conditions) + len(record.bounds)
     if isinstance(record, JoinRecord):

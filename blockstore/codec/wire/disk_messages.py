@@ -176,6 +176,7 @@ class LimitUsage(WireStruct, frozen=True):
     pattern: str
     n_bytes: int
     n_volumes: int  # The number of matching volumes that have been measured.
+    undo_bytes: int = 0  # What undoable commands keep besides.
 
 
 @public("blockstore")

@@ -53,6 +53,14 @@ class VolumeRequest[A_co](Request[A_co], frozen=True):
     """A request to a volume's owner, sent inside a `VolumeCall`."""
 
 
+class CommandTag(WireStruct, frozen=True):
+    """The undoable command to which a request belongs (`codec/undo.py`)."""
+
+    token: bytes
+    text: str
+    is_undo: bool = False  # The command undoes another, and may read and delete its entries.
+
+
 class VolumeCall(WireStruct, frozen=True, tag=30):
     """The envelope of every request to an owner. `op` determines the response type."""
 
@@ -65,6 +73,7 @@ class VolumeCall(WireStruct, frozen=True, tag=30):
     access_key: str = ""  # The key for which a gateway acts. Only the audit trail uses it, from level 5 on.
     oldest_chunk: ChunkId | None = None
     """The session will commit no reference to a lower chunk. Older releases ignore and omit it."""
+    command: CommandTag | None = None  # The owner keeps what the request destroys. Level 9.
 
 
 class FragmentReport(WireStruct, frozen=True):
@@ -134,6 +143,8 @@ FEED_KEYS, FEED_KEYS_END = HIDDEN + b"c", HIDDEN + b"d"
 """The range of the subscriptions' logs (`codec/feed.py`), which only the owner writes."""
 UNDO_LOG, UNDO_LOG_END = HIDDEN + b"e", HIDDEN + b"f"
 """The range of expiry's undo records. They and `VERSION_KEYS` are the only hidden keys that are mirrored."""
+UNDO_KEYS = HIDDEN + b"y"
+"""The prefix of what commands have destroyed (`codec/undo.py`). No ordinary request reads these keys."""
 VERSION_KEYS = HIDDEN + b"z"
 """The prefix of noncurrent versions and delete markers (`codec/versions.py`), the last hidden keys."""
 FIRST_VISIBLE_KEY = b"\1"
@@ -668,6 +679,7 @@ class AwaitCaches(VolumeRequest[CachesState], frozen=True, tag=275):
 
 
 QUOTA_SETTING, EXPIRY_SETTING, VERSIONING_SETTING = "quota", "expiry", "versioning"
+NO_UNDO_SETTING = "no-undo"
 VOLUME_SETTING_BYTES_MAX = 32 * 1_024
 
 
@@ -982,6 +994,41 @@ class CloseFiles(VolumeRequest[WriteResponse], frozen=True, tag=351):
 
 FeedChangeOp = Subscribe | Unsubscribe | ConfirmFeed | RestartFeed | CloseFiles
 
+
+# --- undo (level 9)
+
+
+class UndoState(WireStruct, frozen=True, tag=371):
+    user: bytes  # The beginning of the IDs of the caller's commands.
+    now: float  # The owner's Unix time.
+    refusal: str = ""  # Why a command that begins now cannot be undone.
+    keeps_versions: bool = False  # The bucket's versions make undo unnecessary.
+    header: Entry | None = None
+    forgotten_at: float = 0.0  # The Unix time of the newest command that has left no header.
+    is_sweeping: bool = False  # The entries of closed commands are still being deleted.
+    may_see_all: bool = False
+
+
+class FetchUndo(VolumeRequest[UndoState], frozen=True, tag=370):
+    """A request for the volume's state, and the header of the command with this ID or own token."""
+
+    command: bytes = b""
+
+
+class ListUndo(VolumeRequest[KeyPage], frozen=True, tag=372):
+    """A request for a page of headers or entries, without their extents."""
+
+    prefix: bytes
+    start: bytes = b""
+
+
+class CloseUndo(VolumeRequest[Ok], frozen=True, tag=373):
+    """A request to give up up to 1,000 commands, each as its ID and the expected sequence of its header."""
+
+    commands: tuple[tuple[bytes, int], ...]
+    is_undone: bool = False
+
+
 VolumeOp = (
     Put
     | AcceptLoss
@@ -1029,5 +1076,8 @@ VolumeOp = (
     | FeedChangeOp
     | ReadFeed
     | ListSubscriptions
+    | FetchUndo
+    | ListUndo
+    | CloseUndo
 )
 """The requests that an owner handles."""

@@ -6,6 +6,7 @@ are the sum of the owners' reports. This module performs no I/O.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
@@ -69,21 +70,26 @@ def find_headroom(limit_bytes: int | None, used_bytes: int) -> int | None:
 
 
 def find_updates(views: Views, reports: Iterable[SpaceReport]) -> Iterator[LimitRecord]:
-    """Yield the new records of the limits whose `is_reached` or `headroom` has changed.
+    """Yield the new records of the limits whose state has changed.
 
     A volume may be missing from the reports, or appear in two of them, while its owner changes. A sum with
     gaps can only prove that there is less room, and a sum with repetitions only that there is more.
     """
+    reports, undo_bytes = list(reports), Counter[str]()
+    for usage in (usage for report in reports for usage in report.limits):
+        undo_bytes[usage.pattern] += usage.undo_bytes
     for limit, n_bytes, n_measured, n_volumes in _sum_reports(views, reports):
-        is_reached = limit.n_bytes is not None and n_bytes >= limit.n_bytes
-        new = replace(limit, is_reached=is_reached, headroom=find_headroom(limit.n_bytes, n_bytes))
+        room = math.inf if limit.n_bytes is None else limit.n_bytes - n_bytes
+        is_crowded, headroom = 0 < room <= undo_bytes[limit.pattern], find_headroom(limit.n_bytes, n_bytes)
+        new = replace(limit, is_reached=room <= 0, headroom=headroom, is_crowded=is_crowded)
         has_less_room = _rank_room(new) < _rank_room(limit)
         if new != limit and (n_measured <= n_volumes if has_less_room else n_measured >= n_volumes):
             yield new
 
 
-def _rank_room(limit: LimitRecord) -> int:
-    return -1 if limit.is_reached else VALUE_MAX if limit.headroom is None else limit.headroom
+def _rank_room(limit: LimitRecord) -> tuple[int, bool]:
+    room = -1 if limit.is_reached else VALUE_MAX if limit.headroom is None else limit.headroom
+    return room, not limit.is_crowded
 
 
 def _sum_reports(views: Views, reports: Iterable[SpaceReport]) -> Iterator[tuple[LimitRecord, int, int, int]]:

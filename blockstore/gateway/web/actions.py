@@ -11,11 +11,12 @@ can be recreated.
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
 from blockstore.api.store import Store
+from blockstore.client.session import VolumeSession
 from blockstore.client.versions import (
     fetch_version_entry,
     stamp_of,
@@ -35,6 +36,8 @@ from blockstore.models.bucket import ObjectInfo, check_bucket_name, crc_of_etag,
 from blockstore.models.object_time import with_time
 from blockstore.objects.versions.reading import check_not_marker, object_info_of, ref_of
 from blockstore.runtime.http.messages import HttpRequest, HttpResponse
+from blockstore.undo.command import CommandScope, fetch_terms
+from blockstore.undo.results import UndoableCommand
 
 ACTIONS: Final = ("delete", "restore", "share", "snapshot")
 """The query parameters that select an action on a path in a bucket."""
@@ -64,6 +67,10 @@ class ObjectChange:
     kept_as: str
     """The ID under which a versioned bucket keeps `current`, or "" if it does not."""
     is_suspended: bool
+    undo_refusal: str
+    """Why `blockstore undo` cannot bring `current` back, or "" if it can."""
+    command: UndoableCommand | None = None
+    """The undoable command, once the change has been made."""
 
     @property
     def expected(self) -> int:
@@ -74,7 +81,8 @@ class ObjectChange:
     def token(self) -> str:
         """A value that differs whenever the change would remove or restore something else."""
         versions = f"{stamp_of(self.source).id if self.source else 0}.{self.kept_as}.{self.is_suspended:d}"
-        return f"{self.volume}.{self.expected}.{self.at}.{self.kept_in != '':d}.{versions}"
+        kept = f"{self.kept_in != '':d}.{not self.undo_refusal:d}"
+        return f"{self.volume}.{self.expected}.{self.at}.{kept}.{versions}"
 
 
 async def fetch_change(bucket: OpenBucket, web_path: WebPath) -> ObjectChange:
@@ -100,8 +108,18 @@ async def fetch_change(bucket: OpenBucket, web_path: WebPath) -> ObjectChange:
     kept_as = newest.version.id if current and newest.version else ""
     if is_suspended and kept_as == "null":
         kept_as = ""
+    refusal = (await fetch_terms(bucket.session, None)).refusal
     return ObjectChange(
-        web_path, bucket.session.volume, current, kept_in, restored, at, source, kept_as, is_suspended
+        web_path,
+        bucket.session.volume,
+        current,
+        kept_in,
+        restored,
+        at,
+        source,
+        kept_as,
+        is_suspended,
+        refusal,
     )
 
 
@@ -115,11 +133,20 @@ async def apply_change(bucket: OpenBucket, web_path: WebPath, token: str) -> Obj
         NotFound: The file or the snapshot does not exist. Nothing was changed.
         Unavailable: The change may or may not have been applied.
     """
-    change, session, key = await fetch_change(bucket, web_path), bucket.session, key_of(web_path.name)
+    change, session = await fetch_change(bucket, web_path), bucket.session
     if change.token != token:
         raise PreconditionFailed(
             f"Object {web_path.name!r} has changed since the confirmation page was loaded."
         )
+    action = "delete" if change.restored is None else "restore"
+    with CommandScope(f"web {action} {web_path.bucket}:{web_path.name}") as scope:
+        if not change.undo_refusal:
+            scope.include(session)
+        await _send_change(session, key_of(web_path.name), change)
+        return replace(change, command=await scope.fetch_outcome(session, None))
+
+
+async def _send_change(session: VolumeSession, key: bytes, change: ObjectChange) -> None:
     meta = None if change.restored is None or change.expected == ABSENT else _encode_as_new(change.restored)
     if change.restored is None:
         await session.request(Delete(key, change.expected), None)
@@ -129,7 +156,6 @@ async def apply_change(bucket: OpenBucket, web_path: WebPath, token: str) -> Obj
     else:
         mutation = KeyMutation(key, meta, expected=change.expected, source=key, at=change.at)
         await session.request(ChangeKeys((mutation,)), None)
-    return change
 
 
 def _encode_as_new(info: ObjectInfo) -> bytes:

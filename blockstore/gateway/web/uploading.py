@@ -22,6 +22,7 @@ from blockstore.gateway.web.urls import WebPath, text_of
 from blockstore.gateway.web.viewer import Viewer
 from blockstore.models.bucket import ObjectInfo, is_missing_object
 from blockstore.models.s3_metadata import CONTENT_TYPE
+from blockstore.undo.command import CommandScope
 
 FILES_MAX = 5_000
 """The maximum number of files in one form. Their results take a few megabytes of memory."""
@@ -46,7 +47,8 @@ class FormUpload:
         """Store the files and return the result of each. Raise InvalidRequest if the form has none."""
         outcomes = self.outcomes
         try:
-            await self._take_all(outcomes)
+            with CommandScope(f"web upload {self.folder.bucket}:{self.folder.name}") as scope:
+                await self._take_all(scope, outcomes)
         except BrokenForm as error:
             if not outcomes:
                 raise
@@ -55,12 +57,14 @@ class FormUpload:
             raise BrokenForm("No file was selected.")
         return outcomes
 
-    async def _take_all(self, outcomes: list[UploadOutcome]) -> None:
+    async def _take_all(self, scope: CommandScope, outcomes: list[UploadOutcome]) -> None:
         """Process every form part, appending each file's result to `outcomes`."""
         folder, may_replace = self.folder.name.encode(), False
         while part := await self.form.next_part():
             if part.file_name is None and part.field == b"replace":
                 may_replace = (await self.form.read_field()).lower() in _CHECKED
+                if may_replace:
+                    await scope.admit(self.bucket.session, None)
             elif part.file_name is None and part.field == b"into":
                 into = (await self.form.read_field()).strip(b" /")
                 folder = self.folder.name.encode() + (into + b"/" if into else b"")

@@ -189,6 +189,13 @@ class OwnerServices(msgspec.Struct, frozen=True):
             if record is not None and limit.n_bytes is not None and matches(limit.pattern, record.name):
                 raise limit_exceeded(limit.pattern, "bytes", limit.n_bytes)
 
+    def must_shrink(self, volume: VolumeId) -> bool:
+        """Return True if a limit on the volume leaves no room for what undo keeps."""
+        views = self.control.views
+        record = views.volume(volume)
+        crowded = (limit for limit in views.limits() if limit.is_crowded or limit.is_reached)
+        return record is not None and any(matches(limit.pattern, record.name) for limit in crowded)
+
     def full_disks(self) -> frozenset[DiskId]:
         """Return the disks that accept only the writes needed to delete data."""
         return self.control.full_disks()

@@ -285,6 +285,11 @@ class ChunkTable:
             self._leave_group(chunk, entry)
             self._dropped.append((chunk, entry.placement))
 
+    @property
+    def has_dropped(self) -> bool:
+        """Whether `take_dropped` would return anything."""
+        return bool(self._dropped)
+
     def take_dropped(self) -> list[tuple[ChunkId, Placement]]:
         """Remove and return up to `CANDIDATES_MAX` dropped chunks, whose fragments must be deleted.
 

@@ -31,6 +31,8 @@ MERGE_WEIGHT = 6
 """How much more a merged byte counts than a freed one. A block that is moved must still be merged later."""
 UNPIN_SHARE = 1 / 16
 """Sealing a chunk or writing a checkpoint counts like copying this fraction of a full chunk."""
+YIELD_COST = 3 / 4
+"""Undoable commands give way before chunks are emptied that are fuller than this."""
 RUN_VICTIMS_MAX = 64
 """The chunks that the offer of a merge names. It frees the others too."""
 FAILED_PASSES_MAX = 8
@@ -44,6 +46,7 @@ class ReclaimStep(Enum):
     SURVEY = auto()  # A scan of the keys may find garbage that the chunk table does not show.
     MERGE = auto()  # The chunks hold runs, which are merged into one.
     WAIT = auto()  # The view of a listing keeps deleted data, and expires unless a reader renews it.
+    YIELD = auto()  # The oldest undoable commands give way.
 
 
 class Victim(NamedTuple):
@@ -238,6 +241,12 @@ def plan_run_merge(
 def plan_survey(chunk: ChunkId, placement: Placement) -> ReclaimPlan:
     """Return the pass that a volume offers when it knows no victim. It costs more than any useful move."""
     return ReclaimPlan(1.0, ReclaimStep.SURVEY, (chunk,), placement, placement, 0)
+
+
+def plan_yield(chunk: ChunkId, placement: Placement, *, has_garbage: bool) -> ReclaimPlan:
+    """Return the pass that frees what undo keeps. Only closed commands give way before cheap moves."""
+    cost = 0.0 if has_garbage else YIELD_COST
+    return ReclaimPlan(cost, ReclaimStep.YIELD, (chunk,), placement, placement, 0)
 
 
 def plan_wait(chunk: ChunkId, placement: Placement) -> ReclaimPlan:

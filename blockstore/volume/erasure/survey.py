@@ -12,7 +12,8 @@ from itertools import pairwise
 from typing import Final
 
 from blockstore.codec.files.run_file import StoredVersion, decode_version
-from blockstore.codec.messages import FEED_KEYS, HIDDEN, VERSION_KEYS, Remainder, SnapshotRecord
+from blockstore.codec.messages import FEED_KEYS, HIDDEN, UNDO_KEYS, VERSION_KEYS, Remainder, SnapshotRecord
+from blockstore.codec.undo import ENTRIES, decode_command_header
 from blockstore.codec.versions import object_key
 from blockstore.models import block, tree
 from blockstore.volume.erasure.backlogs import BacklogSurvey
@@ -40,6 +41,7 @@ class KeeperSurvey:
         self.backlogs = BacklogSurvey(feeds, at)
         self._kind, self._at, self._retained = kind, at, retained
         self._versioned: list[bytes] = []
+        self._has_undo = False
         self._last_versioned, self._n_versioned = b"", 0
 
     def add(self, states: Iterable[tuple[bytes, KeyState]]) -> None:
@@ -48,6 +50,9 @@ class KeeperSurvey:
         for key, (newest, older) in states:
             if newest is not None and key.startswith(FEED_KEYS):
                 self.backlogs.add(key, newest)
+                continue
+            if newest is not None and key.startswith(UNDO_KEYS):
+                self._has_undo |= _keeps_deleted(key, decode_version(newest), self._at)
                 continue
             if newest is None or not key.startswith(prefixes):
                 continue
@@ -103,6 +108,18 @@ class KeeperSurvey:
             yield Remainder("version", name, text)
         if n_others := self._n_versioned - len(self._versioned):
             yield Remainder("version", "", f"The same holds for {n_others:,} more objects.")
+
+    def describe_undo(self) -> Iterator[Remainder]:
+        if self._has_undo:
+            text = "Undoable commands keep deleted data. Run `blockstore undo VOLUME --discard`."
+            yield Remainder("undo", "", text)
+
+
+def _keeps_deleted(key: bytes, version: StoredVersion, at: int) -> bool:
+    """Return True for an entry of a command up to sequence `at`, or a header that has its text."""
+    if version.meta is None or version.sequence > at:
+        return False
+    return key.startswith(ENTRIES) or bool(decode_command_header(version.meta).text)
 
 
 def data_id_of(key: bytes) -> int:

@@ -39,10 +39,11 @@ from blockstore.volume.chunks.table import RUN, ChunkTable
 from blockstore.volume.chunks.table_snapshot import TableSnapshot
 from blockstore.volume.journal.marks import marks_for_clone
 from blockstore.volume.journal.roles import may_be_mirrored
-from blockstore.volume.journal.state import VolumeState
+from blockstore.volume.journal.state import UNDO_STATE, VolumeState
 from blockstore.volume.lsm.memtable import Memtable
 from blockstore.volume.lsm.run_builder import RunBuilder
 from blockstore.volume.lsm.sorted_run import RUN_BLOCK_BYTES, SortedRun
+lazy from blockstore.volume.journal.undo import encode_inherited
 
 ENTRY_BYTES_PER_STEP = 256 * 1_024
 """Limit for the versions that one step encodes. Those of large values have thousands of extents."""
@@ -310,7 +311,9 @@ def encode_clone_head(state: VolumeState, runs: tuple[RunInfo, ...], anchor: Anc
     sessions or journal. A run that already has `as_of` belongs to a base of this volume and is unchanged.
     """
     volume, at = state.volume, anchor.at
-    versioning = VERSIONING_SETTING, encode_versioning(VersioningSetting(origin=at))
+    settings = [] if state.undo is None else [(UNDO_STATE, encode_inherited(at))]
+    if state.versioning is not None:
+        settings.append((VERSIONING_SETTING, encode_versioning(VersioningSetting(origin=at))))
     head = CheckpointManifest(
         at,
         NO_JOURNAL,
@@ -320,7 +323,7 @@ def encode_clone_head(state: VolumeState, runs: tuple[RunInfo, ...], anchor: Anc
         (),
         (),
         anchor.keys,
-        settings=() if state.versioning is None else (versioning,),
+        settings=tuple(settings),
         marks=marks_for_clone(state.marks, state.changed, at),
     )
     with closing(state.chunks.snapshot()) as table:

@@ -119,7 +119,7 @@ class Feeds:
             return
         if each.confirmed == each.end:
             each = replace(each, handled=sequence - 1, progressed_at=time)
-        keys.insert_note(log_key(each.started, each.end), sequence, packed)
+        keys.insert_uncounted(log_key(each.started, each.end), StoredVersion(sequence, packed))
         self._set(replace(each, end=each.end + 1, n_bytes=each.n_bytes + ENTRY_BYTES + len(packed)))
 
     def end_logs(self) -> None:

@@ -20,6 +20,7 @@ from blockstore.codec.files.journal_record import (
     ChunkDroppedRecord,
     ChunkOpenedRecord,
     ChunkSealedRecord,
+    CommandRecord,
     EpochRecord,
     JournalRecord,
     MarkedEpochRecord,
@@ -153,13 +154,19 @@ class OwnerCore:
         self._expected[request] = n_bytes
         self._expected_bytes += n_bytes
 
-    def submit(self, request: RequestId, record: JournalRecord, value: memoryview | bytes | None) -> None:
-        """Queue the record of a registered request in the journal.
+    def submit(
+        self,
+        request: RequestId,
+        record: JournalRecord,
+        value: memoryview | bytes | None,
+        command: CommandRecord | None = None,
+    ) -> None:
+        """Queue the record of a registered request in the journal, directly after that of its `command`.
 
         Raises:
             BlocksMissing: Fetch the blocks and call again.
         """
-        keys = keys_of(record)
+        keys = keys_of(record) if command is None else [*keys_of(record), *keys_of(command)]
         if keys:
             if self.may_be_versioned:
                 keys = with_slots(keys)
@@ -168,6 +175,8 @@ class OwnerCore:
         elif changes_versioning(record):
             self.may_be_versioned = True
         self._expected_bytes -= self._expected.pop(request, 0)
+        if command is not None:
+            self.journal.add(command, None, None)
         self.journal.add(record, value, request)
 
     def apply(self, committed: CommittedBatch) -> None:

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from blockstore.codec.files.run_file import StoredVersion, decode_version
-from blockstore.codec.messages import FEED_KEYS, FEED_KEYS_END, VERSION_KEYS
+from blockstore.codec.messages import FEED_KEYS, FEED_KEYS_END, UNDO_KEYS
 from blockstore.codec.segments import SEGMENT_MARK, SEGMENTS, STAGED, is_segmented, segment_key
 from blockstore.volume.lsm.versioned_map import VersionedMap
 
@@ -61,7 +61,10 @@ class SegmentSweep:
         """Scan the next keys, and return True if more remain. May raise `BlocksMissing`."""
         if self._start.startswith(FEED_KEYS):  # The logs refer to no data.
             self._start = FEED_KEYS_END
-        states, self._start = keys.states_from(self._start, SWEEP_KEYS)
+        # Segments sort before this key, so a volume without any needs no further scan.
+        end = UNDO_KEYS if self._start < UNDO_KEYS else b""
+        states, rest = keys.states_from(self._start, SWEEP_KEYS, end)
+        self._start = rest or end
         for key, (newest, older) in states:
             if newest is None:
                 continue
@@ -69,8 +72,7 @@ class SegmentSweep:
                 self._children[key] = _references_of((newest,))
             elif older or SEGMENT_MARK in newest:
                 self._roots.update(_references_of((newest, *older)))
-        # Segments sort before all objects and versions, so a volume without segments needs no further scan.
-        return bool(self._start) and (bool(self._children) or self._start < VERSION_KEYS)
+        return bool(self._start) and (bool(self._children) or self._start < UNDO_KEYS)
 
     def finish(self) -> list[bytes]:
         """End the completed pass and return the keys of the unreachable segments."""

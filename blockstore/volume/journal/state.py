@@ -27,6 +27,8 @@ from blockstore.codec.files.journal_record import (
     ChunkOpenedRecord,
     ChunkSealedRecord,
     ClockRecord,
+    CommandRecord,
+    CommandsClosedRecord,
     ControlCopyRecord,
     DeleteRecord,
     EpochRecord,
@@ -58,6 +60,7 @@ from blockstore.codec.files.journal_record import (
     SnapshotDeleteRecord,
     SnapshotHoldRecord,
     UnanchoredRecord,
+    UndoSweptRecord,
     VersionsRecord,
     next_sequence,
 )
@@ -77,6 +80,7 @@ from blockstore.codec.messages import (
     FIRST_VISIBLE_KEY,
     QUOTA_SETTING,
     SUSPENDED,
+    UNDO_KEYS,
     UNDO_LOG,
     UNVERSIONED,
     VERSIONED,
@@ -142,9 +146,11 @@ from blockstore.volume.versions.changes import (
 )
 from blockstore.volume.versions.locks import check_not_deleting, next_setting, protect_mirrored
 lazy from blockstore.codec.feed import decode_stored_feeds, encode_feed
+lazy from blockstore.codec.undo import HEADERS
 lazy from blockstore.models.tree import find_open_files
 lazy from blockstore.volume.journal.feeds import Feeds
 lazy from blockstore.volume.journal.tree_log import RecordOrigin
+lazy from blockstore.volume.journal.undo import UndoLog
 
 ANCHORS_MAX = 1_000
 """Limit for dependent clones, because every checkpoint head lists their anchors."""
@@ -156,6 +162,7 @@ _CLOCK = (
 _OBJECT_CLOCK = "object-clock"  # The same for the last `ObjectClockRecord`.
 _ERASURE = "erasure"  # The same for the boundary of an erasure, while no key has changed since its survey.
 _FEEDS = "feeds"  # The same for the subscriptions.
+UNDO_STATE = "undo"  # The same for the totals of the undoable commands.
 _AUDITED = frozenset(AUDITED_TYPES.values())
 
 
@@ -189,12 +196,14 @@ class VolumeState:
         self.n_foreign_restored = 0
         """Number of foreign extents that have gained a reference through a restore, copy or join."""
         self._retained: frozenset[int] = frozenset()  # Sequences of the snapshots.
+        self._newest_snapshot = 0
         self._being_cloned: frozenset[int] = frozenset()  # Sequences of snapshots being cloned.
         self.views = ListingViews(weak_callback(self._on_views_changed))
         self.copy_watchers: list[OnCopied] = []
         self.relocations: set[object] = set()
         """A token for each pass that has read values, or may have, and has yet to write them."""
         self.history_to_purge = False  # Whether versions may remain that no snapshot or view needs.
+        self.has_lost_snapshot = False  # Whether a record since the loaded checkpoint has released one.
         self.audit_outbox: list[OutboxEntry] = []
         self.settings: Mapping[str, bytes] = {}
         self.quota: Quota | None = None  # The decoded setting, unless the volume is read-only.
@@ -206,6 +215,7 @@ class VolumeState:
         self.marks: StoredMarks | None = None
         self.erasure_mark: ErasureMark | None = None
         self.feeds: Feeds | None = None
+        self.undo: UndoLog | None = None
         self.overridden_bytes = 0
         """An estimate of the live bytes that merging a device's spans would free. It is not stored."""
         self.hidden_bytes = 0
@@ -273,6 +283,8 @@ class VolumeState:
         """Apply a record and return its result. Its inline value is at `value_offset` in `chunk`."""
         assert sequence == next_sequence(self.sequence, record), f"record {sequence} after {self.sequence}"
         self.sequence = sequence
+        if self.undo is not None:
+            self.undo.begin(record, sequence, is_versioned=self.versioning is not None)
         if isinstance(record, RequestRecord):
             stored_result = self.sessions.find(record.request)
             if stored_result is not None:
@@ -284,6 +296,8 @@ class VolumeState:
                 result = Failed.of(error)
             if self.feeds is not None and self.feeds.tree is not None:
                 result = self._log_tree_record(self.feeds, record, result)
+            if self.undo is not None:
+                self.undo.finish(self.map, sequence)
             if self.chunks.recent_copies:
                 self.chunks.recent_copies.clear()
             if type(record) in _AUDITED and not isinstance(result, Failed):
@@ -300,6 +314,10 @@ class VolumeState:
             self._move(record)
         elif isinstance(record, HiddenKeyDroppedRecord):
             self._drop_hidden(record.key, sequence)
+        elif isinstance(record, CommandRecord):
+            self._require_undo().announce(self.map, record)
+        elif isinstance(record, UndoSweptRecord):
+            self._free_versions(self._require_undo().sweep(self.map, record, sequence))
         elif isinstance(record, AnchorReleasedRecord):
             self.anchors.pop(record.anchor, None)
             self._note_anchors()
@@ -389,6 +407,9 @@ class VolumeState:
             return self._change_setting(record)
         if isinstance(record, FeedRecord):
             return self._change_feed(record, sequence)
+        if isinstance(record, CommandsClosedRecord):
+            self._require_undo().close(self.map, record, sequence)
+            return _OK
         if isinstance(record, RoleRecord):
             return self._change_role(record, sequence)
         if isinstance(record, SnapshotAliasRecord):
@@ -433,6 +454,14 @@ class VolumeState:
         """
         if self.object_clock and (source or self.map.state_of(key)[0] is not None):
             version = self._date(key, version, source, is_restore=is_restore)
+        if self.undo is not None:
+            if key >= FIRST_VISIBLE_KEY:
+                self.undo.keep(
+                    self.map, key, version, self._newest_snapshot, self._add_copy, keeps_content=keeps_content
+                )
+            elif key.startswith(UNDO_KEYS):  # An undo has used the entry.
+                self._free_versions(self.undo.drop(self.map, key, version.sequence))
+                return
         if self.versioning is None or key < FIRST_VISIBLE_KEY:
             if self.feeds is not None and key >= FIRST_VISIBLE_KEY:
                 self.feeds.log_object(self.map, key, version, self.clock, keeps_content=keeps_content)
@@ -457,9 +486,8 @@ class VolumeState:
             for key, version in find_visible(updates):
                 self.feeds.log_object(self.map, key, version, self.clock, keeps_content=keeps_content)
         for update in updates:
-            if update.is_moved:  # A sweep or flattening may have passed the new key already.
-                self._add_references(update.key, update.version)
-                self._count_foreign(update.version.extents)
+            if update.is_moved:
+                self._add_copy(update.key, update.version)
         for update in updates:
             if update.is_new_key:
                 self.map.insert(update.key, update.version)
@@ -646,6 +674,15 @@ class VolumeState:
             self.chunks.add_copies(version.extents)
             for on_copied in self.copy_watchers:
                 on_copied(key, version.extents)
+
+    def _add_copy(self, key: bytes, version: StoredVersion) -> None:
+        """Refer to an existing value under another key, which a sweep or flattening may have passed."""
+        self._add_references(key, version)
+        self._count_foreign(version.extents)
+
+    def _require_undo(self) -> UndoLog:
+        self.undo = self.undo or UndoLog()
+        return self.undo
 
     def _count_foreign(self, extents: Sequence[Extent]) -> None:
         """Add the extents in other volumes' chunks to `n_foreign_restored`."""
@@ -878,6 +915,8 @@ class VolumeState:
         check_transfer(self.role, record.until)
         if self.feeds is not None:
             self.feeds.end_logs()
+        if self.undo is not None:
+            self.undo.forget_all(self.sequence)
         versions: list[tuple[bytes, StoredVersion]] = []
         stamps, written = self._find_stamps(record), set[tuple[Extent, ...]]()
         for mutation, source_sequence, stamp in zip(record.mutations, record.sequences, stamps, strict=True):
@@ -950,7 +989,7 @@ class VolumeState:
             run.forget()
         self.map = VersionedMap(cache=self.map.cache)
         self.snapshots.clear()
-        self.feeds = None
+        self.feeds = self.undo = None
         self.chunks.free_all()
         self._note_snapshots()
         return had_any
@@ -960,9 +999,11 @@ class VolumeState:
         self._being_cloned = frozenset(
             anchor.at for anchor in self.anchors.values() if anchor.until == ANCHOR_OPEN
         )
-        self._retained = frozenset(snapshot.sequence for snapshot in self.snapshots.values())
+        before, self._retained = self._retained, frozenset(each.sequence for each in self.snapshots.values())
         if self.role.published:
             self._retained |= {self.role.published}
+        self.has_lost_snapshot |= not before <= self._retained
+        self._newest_snapshot = max(self._retained, default=0)
         self.newest_seen = max(self._retained.union(self.views.by_sequence, self._being_cloned), default=0)
 
     def purge_some(self, start: bytes, n_keys: int) -> bytes:
@@ -999,6 +1040,8 @@ class VolumeState:
             clock[_ERASURE] = b"%d %d %d" % (self.sequence, boundary.epoch, boundary.number)
         if self.feeds is not None and (self.feeds.by_name or self.feeds.n_dead):
             clock[_FEEDS] = encode_feed(self.feeds.to_stored())
+        if self.undo is not None:
+            clock[UNDO_STATE] = self.undo.encode()
         return CheckpointManifest(
             self.sequence,
             journal_chunk,
@@ -1033,6 +1076,8 @@ class VolumeState:
             self.erasure_mark = ErasureMark(ChunkId(self.volume, epoch, number), self.changed)
         if _FEEDS in settings:
             self.feeds = Feeds(decode_stored_feeds(settings.pop(_FEEDS)))
+        if UNDO_STATE in settings:
+            self.undo = UndoLog(settings.pop(UNDO_STATE))
         self.settings, self.marks = settings, head.marks
         self._note_settings()
         self.sessions.load(head.sessions)
@@ -1096,6 +1141,12 @@ def keys_of(record: JournalRecord) -> Collection[bytes]:
             key for step in record.steps for key in (step.key, step.successor, object_key(step.key)) if key
         }
         return keys.union(key for key, _ in record.conditions)
+    if isinstance(record, CommandRecord):
+        return (HEADERS + record.command,)
+    if isinstance(record, CommandsClosedRecord):
+        return [HEADERS + command for command, _ in record.commands]
+    if isinstance(record, UndoSweptRecord):
+        return record.keys
     if isinstance(record, _KeylessRecord):
         return ()
     assert_never(record)

@@ -33,6 +33,8 @@ from blockstore.codec.files.journal_record import (
     ChangeRecord,
     ChunkOpenedRecord,
     ChunkSealedRecord,
+    CommandRecord,
+    CommandsClosedRecord,
     ControlCopyRecord,
     DeleteRecord,
     JoinRecord,
@@ -42,6 +44,7 @@ from blockstore.codec.files.journal_record import (
     PlacedRecord,
     PutRecord,
     RestoreRecord,
+    UndoSweptRecord,
     VersionsRecord,
     adds_data,
     build_batch,
@@ -386,6 +389,13 @@ def _cost(record: JournalRecord, value: bytes | memoryview | None) -> int:
         cost += sum(len(key) + KEY_BYTES for key, _ in (*record.sources, *record.conditions))
     elif isinstance(record, RestoreRecord):
         cost += sum(len(key) + KEY_BYTES for key in (*record.keys, *record.targets))
+    elif isinstance(record, UndoSweptRecord):
+        cost += sum(len(key) + KEY_BYTES for key in record.keys)
+        cost += KEY_BYTES * (len(record.swept) + len(record.unwatched))
+    elif isinstance(record, CommandsClosedRecord):
+        cost += KEY_BYTES * len(record.commands)
+    elif isinstance(record, CommandRecord):
+        cost += len(record.text.encode()) + len(record.user)
     elif isinstance(record, VersionsRecord):
         cost += sum(len(step.key) + len(step.successor) + len(step.meta) + KEY_BYTES for step in record.steps)
         cost += sum(len(key) + KEY_BYTES for key, _ in record.conditions)

@@ -1,8 +1,9 @@
 """The usage counter: the logical bytes of a volume's current state.
 
 Every value counts once. Segments and the intermediate joins of an upload only repeat the bytes of other keys,
-and do not count. An upload's parts count while the upload's key exists. The record that completes an upload
-deletes that key, so the object and its parts never count together, even if the parts are left behind.
+and do not count. Neither does what undo keeps. An upload's parts count while the upload's key exists. The
+record that completes an upload deletes that key, so the object and its parts never count together, even if
+the parts are left behind.
 
 A clone's first checkpoint and those of earlier releases hold no counter. A scan then counts the keys in
 slices while records are applied. Invariant: the counter covers exactly the keys below `counted_to`.
@@ -14,7 +15,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from blockstore.codec.files.run_file import StoredUsage
-from blockstore.codec.messages import FIRST_VISIBLE_KEY, HIDDEN, VERSION_KEYS
+from blockstore.codec.messages import FIRST_VISIBLE_KEY, HIDDEN, UNDO_KEYS, VERSION_KEYS
 from blockstore.codec.segments import SEGMENTS
 
 SizeChange = tuple[bytes, int | None, int | None]
@@ -81,7 +82,7 @@ class UsageCounter:
                 self._part_bytes[upload] = total
             if upload in self._uploads:
                 self.n_bytes += growth
-        elif not key.startswith((SEGMENTS, *UPLOADS_BY_PARTS)):
+        elif not key.startswith((SEGMENTS, UNDO_KEYS, *UPLOADS_BY_PARTS)):
             self.n_bytes += growth
 
     def find_growth(self, changes: Sequence[SizeChange]) -> int:

@@ -539,9 +539,9 @@ class VersionedMap:
         self._set(key, (encode_version(version), ()))
         self.usage.on_change(key, None, version.size)
 
-    def insert_note(self, key: bytes, sequence: int, meta: bytes) -> None:
-        """Do what `insert` does for a key without a value, which the usage need not count."""
-        self._set(key, (encode_version(StoredVersion(sequence, meta)), ()))
+    def insert_uncounted(self, key: bytes, version: StoredVersion) -> None:
+        """Do what `insert` does for a key that the usage omits. One without a value may exist already."""
+        self._set(key, (encode_version(version), ()))
 
     def drop_recent(self, start: bytes, end: bytes) -> int:
         """Remove the memtable's keys in [start, end), which must never be read again. Return their number."""

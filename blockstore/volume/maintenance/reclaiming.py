@@ -39,6 +39,7 @@ from blockstore.volume.chunks.victims import (
     plan_run_merge,
     plan_survey,
     plan_wait,
+    plan_yield,
 )
 from blockstore.volume.journal.control_record import Deposed
 from blockstore.volume.journal.owner_context import OwnerContext
@@ -133,6 +134,11 @@ class VolumeReclaimer:
             for source in self._table.in_use:
                 if source not in plans and not short.isdisjoint(source.disks):
                     plans[source] = plan_step(next(self._table.walk()), source)
+        if (undo := self._maintenance.undo) is not None and (undo.has_garbage or undo.may_yield):
+            for source in (source for source in self._table.in_use if not short.isdisjoint(source.disks)):
+                plan = plan_yield(next(self._table.walk()), source, has_garbage=undo.has_garbage)
+                if source not in plans or plan.cost < plans[source].cost:
+                    plans[source] = plan
         return list(plans.values())
 
     def _is_awaiting_view(self) -> bool:
@@ -265,6 +271,9 @@ class VolumeReclaimer:
             elif plan.step is ReclaimStep.SURVEY:
                 await self._maintenance.find_garbage()
                 self._ranked_at = -math.inf
+            elif plan.step is ReclaimStep.YIELD and self._maintenance.undo is not None:
+                await self._maintenance.undo.free_space()
+                self._ranked_at = -math.inf
             elif plan.step is ReclaimStep.WAIT:
                 await trio.sleep(TIMERS.replan)
             elif plan.step is ReclaimStep.MERGE:
@@ -277,7 +286,7 @@ class VolumeReclaimer:
         finally:
             self.running, self.is_given_up, self._is_moving = None, False, False
             self._services.space.plan_soon()
-        if plan.step not in (ReclaimStep.SURVEY, ReclaimStep.MERGE, ReclaimStep.WAIT):
+        if plan.step not in (ReclaimStep.SURVEY, ReclaimStep.MERGE, ReclaimStep.WAIT, ReclaimStep.YIELD):
             self._failed.on_pass_ended(plan, self._services.clock.now(), self.find_victims(list(plan.chunks)))
 
     def _new_packer(self) -> ValuePacker:

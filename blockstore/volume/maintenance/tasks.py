@@ -7,12 +7,13 @@ client request. `checkpoint_driver.py` and `packing_driver.py` throttle the work
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from itertools import takewhile
 from typing import Protocol
 
 import trio
 
+from blockstore.codec.files.journal_record import CommandsClosedRecord
 from blockstore.codec.messages import DeleteFragment
 from blockstore.config import (
     CHECKPOINT_JOURNAL_BYTES,
@@ -22,6 +23,7 @@ from blockstore.config import (
 )
 from blockstore.errors import BlockStoreError, Busy, NotFound, StaleEpoch
 from blockstore.ids import ChunkId, DiskId, KiB, MiB
+from blockstore.runtime.cycles import weak_callback
 from blockstore.runtime.interfaces import RpcResponse
 from blockstore.volume.chunks.class_rules import holds_inherited_values
 from blockstore.volume.chunks.entry import ChunkEntry
@@ -39,6 +41,7 @@ from blockstore.volume.maintenance.packing import ROUND_BYTES_MAX, ChunkSelectio
 from blockstore.volume.maintenance.packing_driver import ValuePacker
 from blockstore.volume.maintenance.segments import SegmentCollector
 from blockstore.volume.maintenance.spans_driver import OwnerSpanMerger
+lazy from blockstore.volume.maintenance.undo_sweeper import UndoSweeper
 
 log = logging.getLogger("blockstore.volume")
 
@@ -117,6 +120,7 @@ class VolumeMaintenance:
         flattening: CloneFlattener,
         spans: OwnerSpanMerger,
         census: CensusTaker,
+        commit_audited: Callable[[CommandsClosedRecord], Awaitable[None]],
     ) -> None:
         self._services, self._record, self._control_record = (
             tenure.services,
@@ -141,6 +145,30 @@ class VolumeMaintenance:
         self._n_passes = 0  # Packing and cleanup passes in progress.
         self._has_purge_left = False
         self._purged_at = float("-inf")
+        self._undo: UndoSweeper | None = None
+        self._commit_audited = commit_audited
+
+    @property
+    def undo(self) -> UndoSweeper | None:
+        """The task for undoable commands, unless the volume has never had one or cannot be written."""
+        if self._undo is None and self._state.undo is not None and not self._services.is_read_only:
+            self._undo = UndoSweeper(self._context, weak_callback(self._make_room), self._commit_audited)
+        return self._undo
+
+    async def _make_room(self) -> None:
+        """Let a long series of the owner's own deletions keep to the limits of a client's."""
+        n_bytes = self._journal.core.written_bytes - self._checkpointer.covered_bytes
+        is_long = self._journal.is_full and n_bytes >= FULL_JOURNAL_BYTES_MAX // 2
+        if is_long or self._state.map.n_changed >= CHANGED_KEYS_MAX:
+            await self.checkpoint_urgently()
+        self._collect_chunks()
+
+    async def _sweep_undo(self) -> None:
+        if self.undo is not None and self.undo.has_work:
+            try:
+                await self.undo.run_once()
+            except BlockStoreError as error:
+                log.warning("undo_sweep_failed volume=%d why=%s", self._record.volume, error)
 
     @property
     def advanced_at(self) -> float:
@@ -196,6 +224,7 @@ class VolumeMaintenance:
             or self._has_purge_left
             or self._is_full_merge_due()
             or self.segments.has_work
+            or (self.undo is not None and self.undo.has_work)
             or self.spans.has_work
             or self.repeats.has_work
             or self.anchors.has_work
@@ -374,12 +403,19 @@ class VolumeMaintenance:
         """Reduce the journal chunks and tiny chunks that the next owner inherits."""
         with self._checkpointer.unthrottled():
             has_merged = await self._checkpointer.merge_if_small(self._policy.journal_policy())
+            await self._free_before_exit()
             async with self._checkpointer.lock:  # A checkpoint in progress may be sufficient.
                 if has_merged or self._control_record.n_journal_chunks > CHECKPOINT_JOURNAL_CHUNKS:
                     self._journal.begin()
                     await self._journal.has_begun.wait()
                     await self._write_checkpoint()
                 await self._clean_up_before_exit()
+
+    async def _free_before_exit(self) -> None:
+        """Free what only deleted snapshots and closed commands keep. The next owner may be as brief."""
+        await self._sweep_undo()
+        if self._state.has_lost_snapshot:
+            await self._purge()
 
     async def register_journal(self) -> None:
         """Write checkpoints until one has registered this owner's journal with the control plane."""
@@ -405,6 +441,7 @@ class VolumeMaintenance:
         """Run the cleanup loop: purge old versions, seal idle sessions' chunks and drop dead chunks."""
         while True:
             await trio.sleep(CLEANUP_SECONDS)
+            await self._sweep_undo()
             await self.clean_up_once()
             if self._services.space.pressure.short:  # Writes do not wait for chunks that were dropped.
                 with trio.move_on_after(CLEANUP_SECONDS):
@@ -503,7 +540,8 @@ class VolumeMaintenance:
             await self._journal_idle()
         dead = owner.dead_chunks(self._needed_chunks(), now)
         n_bytes = sum(entry.stored_bytes for _, entry in dead)
-        if chosen or has_abandoned or len(dead) > DEAD_CHUNKS_MAX or n_bytes > DEAD_BYTES_MAX:
+        is_begun = self._journal.has_begun.is_set() and self._state.chunks.has_dropped  # By the cleanup loop.
+        if chosen or has_abandoned or is_begun or len(dead) > DEAD_CHUNKS_MAX or n_bytes > DEAD_BYTES_MAX:
             await self._delete_dead()
             await self.delete_queued()
 

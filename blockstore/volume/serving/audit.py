@@ -24,6 +24,7 @@ from blockstore.codec.files.journal_record import (
     AUDITED_TYPES,
     AuditedBatchRecord,
     AuditedChangeRecord,
+    AuditedCommandsClosedRecord,
     AuditedDeleteRecord,
     AuditedHoldRecord,
     AuditedRecord,
@@ -37,12 +38,14 @@ from blockstore.codec.files.journal_record import (
 )
 from blockstore.codec.messages import (
     HIDDEN,
+    NO_UNDO_SETTING,
     QUOTA_SETTING,
     VERSIONING_SETTING,
     ChangeKeys,
     ChangeRole,
     ChangeSetting,
     ChangeVersions,
+    CloseUndo,
     Delete,
     KeyMutation,
     KeyWrite,
@@ -73,6 +76,7 @@ AUDITABLE_OPS: Final = (
     ChangeRole,
     ReviseSnapshots,
     ChangeVersions,
+    CloseUndo,
 )
 
 RUN_SECONDS_MAX: Final = 3_600.0
@@ -115,7 +119,9 @@ def is_backup_snapshot(name: str) -> bool:
 
 
 def is_snapshot_removal(op: object) -> bool:
-    """Return True if the request deletes a snapshot that is not temporary, or releases a hold."""
+    """Return True if the request deletes a snapshot that is not temporary, a hold, or what undo keeps."""
+    if isinstance(op, CloseUndo):
+        return not op.is_undone
     if isinstance(op, ReviseSnapshots):
         return any(map(_is_removal, op.revisions))
     if isinstance(op, SnapshotDelete):
@@ -263,9 +269,14 @@ def _events_of(entry: OutboxEntry, volume: str, kind: str) -> Iterator[AuditReco
         yield from (stamped(*event) for event in _lock_events(record))
     if isinstance(record, AuditedSettingRecord) and record.name == VERSIONING_SETTING:
         yield stamped("versioning", record.name, _describe_versioning(record.value or b""))
+    elif isinstance(record, AuditedSettingRecord) and record.name == NO_UNDO_SETTING:
+        yield stamped("undo-setting", record.name, "on" if record.value is None else "off")
     elif isinstance(record, AuditedSettingRecord):
         code = "quota-changed" if record.name == QUOTA_SETTING else "expiry-rules"
         yield stamped(code, record.name, "removed" if record.value is None else "set")
+    if isinstance(record, AuditedCommandsClosedRecord):
+        commands = "1 command" if len(record.commands) == 1 else f"{len(record.commands):,} commands"
+        yield stamped("undo-yielded" if stamp.is_scheduled else "undo-discarded", "", commands)
     if isinstance(record, AuditedRoleRecord):
         yield stamped("volume-role", record.step, _ROLE_EVENTS[record.step])
     if stamp.is_restore:

@@ -12,7 +12,7 @@ from collections import deque
 import trio
 
 from blockstore.codec.files.control_record import AuditMarkRecord
-from blockstore.codec.files.journal_record import AuditStamp, SnapshotDeleteRecord
+from blockstore.codec.files.journal_record import AuditStamp, CommandsClosedRecord, SnapshotDeleteRecord
 from blockstore.codec.files.run_file import Result
 from blockstore.codec.messages import Failed, VolumeCall
 from blockstore.config import OPERATION_SECONDS
@@ -75,8 +75,8 @@ class VolumeAuditor:
             audit_trail.known_access_key(views, peer, message.access_key), is_restore, logs_deletes,
         )  # fmt: skip
 
-    async def expire_snapshot(self, record: SnapshotDeleteRecord) -> None:
-        """Delete a snapshot that the volume's schedule no longer retains, and publish the event."""
+    async def commit_own(self, record: SnapshotDeleteRecord | CommandsClosedRecord) -> None:
+        """Let a scheduled snapshot or undoable commands give way, and publish the event."""
         stamp = AuditStamp(self._services.clock.wall(), self._services.me, is_scheduled=True)
         await self._applied(record.request, audit.with_stamp(record, stamp))
         self._wake()

@@ -166,6 +166,8 @@ class VolumeEraser:
         """Return the last change that the survey covers, and what keeps anything that was deleted by then."""
         state, remover = self._state, HiddenDataRemover(self._context, self._index, self._parts.packer)
         changed = state.changed
+        if (sweeper := self._parts.maintenance.undo) is not None:
+            await sweeper.run_once()
         await remover.run()
         if remover.has_committed:  # A run that changes nothing lets a later call resume from the boundary.
             changed = state.changed
@@ -181,6 +183,7 @@ class VolumeEraser:
             *describe_snapshots(state.snapshots, survey.keepers | remover.keepers),
             *survey.describe_versions(),
             *survey.backlogs.describe(),
+            *survey.describe_undo(),
             *describe_files(orphans, unreferenced),
             *sorted(remover.obstacles, key=lambda each: each.kind),
         )

@@ -74,7 +74,7 @@ class HibernationManager:
         self._bases: set[VolumeId] = set()  # The latter.
         self._inspections_changed, self._wakes_changed = trio.Event(), trio.Event()
         self._cluster: object = None
-        self._clones_revision = -1
+        self._clones_revision = self._limits_revision = -1
         self._live = frozenset[NodeId]()
         self._wall = float("-inf")
         self._balance_at = float("-inf")
@@ -134,7 +134,7 @@ class HibernationManager:
         if service.has_work():
             self._wakes.add(volume, is_urgent=report.under_protected[0] > 0)
         else:
-            self._snapshot_alarms.set(volume, service.schedule.due_at)
+            self._snapshot_alarms.set(volume, service.due_at)
         self._wakes_changed.set()
 
     def _forget_hibernation(self, volume: VolumeId) -> None:
@@ -191,6 +191,11 @@ class HibernationManager:
             self._summary.reclassify(affected & self._related)
             for volume in sorted(affected):
                 self.inspect_soon(volume)
+        if (revision := state.folder_modified("limit/")) != self._limits_revision:
+            self._limits_revision = revision
+            for volume, service in self._volumes.items():
+                if service.state.undo is not None and self._services.must_shrink(volume):
+                    self.inspect_soon(volume, is_urgent=True)
         for volume in self._alarms.take_due(clock.now()):
             self.inspect_soon(volume)
         for volume in self._snapshot_alarms.take_due(clock.wall()):
@@ -311,7 +316,7 @@ class HibernationManager:
             else:
                 self._wakes.finish(volume)
                 if volume in self._summary:
-                    self._snapshot_alarms.set(volume, self._volumes[volume].schedule.due_at)
+                    self._snapshot_alarms.set(volume, self._volumes[volume].due_at)
                 await trio.lowlevel.checkpoint()
 
     # --- reports

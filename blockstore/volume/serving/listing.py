@@ -5,7 +5,7 @@ failover; the new owner reports an error. The last page does not end the view, b
 lost. The client leaves with a further request.
 
 Hidden keys are listed only under a hidden prefix. They get no view, because it would retain their space for a
-minute after their deletion.
+minute after their deletion. What undo keeps is never listed.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from blockstore.codec.messages import (
     FIRST_VISIBLE_KEY,
     HIDDEN,
+    UNDO_KEYS,
     VERSION_KEYS,
     Entry,
     FindVersions,
@@ -54,6 +55,9 @@ def list_keys(op: ListKeys, state: VolumeState, now: float) -> KeyPage:
     entries, rest = state.map.page(
         op.prefix, op.after, op.delimiter, op.limit, shown, start, op.end, with_extents=op.with_extents
     )
+    if op.prefix.startswith(HIDDEN):
+        entries = [entry for entry in entries if not entry.key.startswith(UNDO_KEYS)]
+        rest = VERSION_KEYS if rest.startswith(UNDO_KEYS) else rest
     if op.with_extents:  # Clients look up a value whose extents are omitted.
         entries = [replace(entry, extents=()) if is_segmented(entry.extents) else entry for entry in entries]
     companion = None

@@ -11,10 +11,9 @@ from collections.abc import Callable
 
 import trio
 
-from blockstore.chunk.cluster_clocks import fetch_majority_time
 from blockstore.codec.messages import ChangeVersions, WriteMirroredVersions
-from blockstore.config import ATTEMPT_SECONDS
 from blockstore.runtime.task_failures import accepts_tasks
+from blockstore.volume.chunks.cluster_time import fetch_cluster_time
 from blockstore.volume.chunks.node_services import OwnerServices
 
 READING_SECONDS = 0.25
@@ -47,13 +46,6 @@ class LockClock:
         return True
 
     async def _read(self) -> None:
-        services, clock = self._services, self._services.clock
-        machines = {node.node: node.machine for node in services.control.views.nodes()}
-        peers = (node for node in machines if node != services.me and services.control.may_live(node))
-        addresses = {node: address for node in peers if (address := services.nodes.address_of_node(node))}
-        deadline = services.caller.now() + ATTEMPT_SECONDS
-        time = await fetch_majority_time(
-            services.caller, machines, addresses, {services.me: clock.wall()}, deadline
-        )
-        self.time, self._read_at, self._is_reading = time or 0.0, clock.now(), False
+        time = await fetch_cluster_time(self._services)
+        self.time, self._read_at, self._is_reading = time or 0.0, self._services.clock.now(), False
         self._on_read()

@@ -11,18 +11,22 @@ from typing import assert_never
 from msgspec.structs import replace
 
 from blockstore.codec.messages import (
+    UNDO_KEYS,
+    VERSION_KEYS,
     AwaitCaches,
     CheckQuota,
     ExplainChunks,
     FetchMarks,
     FetchRole,
     FetchSetting,
+    FetchUndo,
     FetchUsage,
     FindVersions,
     KeyHistory,
     ListChanges,
     ListKeys,
     ListSubscriptions,
+    ListUndo,
     ListVersions,
     Lookup,
     LookupMany,
@@ -37,7 +41,7 @@ from blockstore.codec.messages import (
     Watch,
 )
 from blockstore.codec.wire.role_messages import NOTHING_PUBLISHED
-from blockstore.errors import BlockStoreError, NotOwner, first_copy_incomplete
+from blockstore.errors import BlockStoreError, InvalidRequest, NotOwner, first_copy_incomplete
 from blockstore.runtime.interfaces import IncomingCall
 from blockstore.volume.journal.block_fetcher import RunBlockFetcher
 from blockstore.volume.journal.marks import list_marks
@@ -73,7 +77,22 @@ ReadOp = (
     | FindVersions
     | ReadFeed
     | ListSubscriptions
+    | FetchUndo
+    | ListUndo
 )
+
+
+def _refuse_undo_keys(op: ReadOp) -> None:
+    """Keep deleted data from everything but an undo."""
+    keys: tuple[bytes, ...] = ()
+    if isinstance(op, Lookup):
+        keys = (op.key,)
+    elif isinstance(op, LookupMany):
+        keys = op.keys
+    elif isinstance(op, ListKeys):
+        keys = (op.companion,)
+    if keys and min(keys) < VERSION_KEYS and any(key.startswith(UNDO_KEYS) for key in keys):
+        raise InvalidRequest("Invalid request from the client: the key is reserved for undo.")
 
 
 class ReadHandler:
@@ -88,6 +107,7 @@ class ReadHandler:
         repair: RepairDriver,
         collect_stats: Callable[[], dict[str, int | float | str]],
         read_feed: Callable[[IncomingCall, ReadFeed], None],
+        read_undo: Callable[[IncomingCall, FetchUndo | ListUndo], None],
     ) -> None:
         self.stop_error: NotOwner | None = None
         """Set when the owner stops. Reads that were waiting for a block then fail with it."""
@@ -95,7 +115,7 @@ class ReadHandler:
         self._core, self._state = context.core, context.state
         self._lease, self._blocks, self._lookups, self._watches = lease, blocks, lookups, watches
         self._usage, self._repair, self._collect_stats = usage, repair, collect_stats
-        self._read_feed = read_feed
+        self._read_feed, self._read_undo = read_feed, read_undo
 
     def read(self, call: IncomingCall, op: ReadOp, held: HeldBlocks) -> None:
         """Respond to a read, fetching missing index blocks first if necessary."""
@@ -123,6 +143,8 @@ class ReadHandler:
         """Dispatch a read operation to its handler."""
         if self._watches.interests.by_session and isinstance(op, Lookup | LookupMany | ListKeys):
             self._watches.note_read(call, op)
+        if self._state.undo is not None:
+            _refuse_undo_keys(op)
         if published := self._state.role.published:
             op = at_published(op, published)
         if published == NOTHING_PUBLISHED and self._record.kind == "bucket" and reads_first_copy(op):
@@ -150,6 +172,8 @@ class ReadHandler:
                 self._watches.await_caches(call, op, self._state)
             case ReadFeed():
                 self._read_feed(call, op)
+            case FetchUndo() | ListUndo():
+                self._read_undo(call, op)
             case ListSubscriptions():
                 feeds = self._state.feeds
                 call.respond(SubscriptionStates(() if feeds is None else tuple(feeds.by_name.values())))

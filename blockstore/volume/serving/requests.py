@@ -15,6 +15,7 @@ from blockstore.codec.checksum import crc32c
 from blockstore.codec.files.journal_record import (
     BatchRecord,
     ChangeRecord,
+    CommandsClosedRecord,
     DeleteRecord,
     ExactRestoreRecord,
     JoinRecord,
@@ -43,15 +44,18 @@ from blockstore.codec.messages import (
     NO_HOLD,
     REVISIONS_MAX,
     SEQUENCE_SKIP_MAX,
+    UNDO_KEYS,
     UNDO_LOG,
     VERSION_KEYS,
     ChangeKeys,
     ChangeRole,
     ChangeSetting,
     ChangeVersions,
+    CloseUndo,
     Delete,
     Extent,
     JoinKeys,
+    KeyMutation,
     KeyWrite,
     ListKeys,
     Lookup,
@@ -86,6 +90,7 @@ from blockstore.runtime.interfaces import ExpectedRefusal
 from blockstore.volume.journal.roles import STEPS
 from blockstore.volume.journal.state import VolumeState
 from blockstore.volume.versions.requests import check_mirrored_stamps, check_steps, check_version_key
+lazy from blockstore.codec import undo
 
 KEY_BYTES_MAX = 1_024
 META_BYTES_MAX = 16 * 1_024
@@ -116,6 +121,7 @@ Write = (
     | SnapshotImport
     | ReviseSnapshots
     | ChangeVersions
+    | CloseUndo
 )
 
 
@@ -161,7 +167,8 @@ def to_record(
             details = op.name, op.created or wall, was_forced, op.own_generation
             return RoleRecord(request, settled, *step, *details), None
         case ChangeKeys():
-            _check_change(op, call, payload)
+            is_undo = call.command is not None and call.command.is_undo
+            _check_change(_without_undo_keys(op) if is_undo else op, call, payload)
             return ChangeRecord(request, settled, op.mutations, op.conditions, op.bounds), payload
         case JoinKeys():
             _check_join(op, payload)
@@ -198,6 +205,9 @@ def to_record(
                     f"{SEQUENCE_SKIP_MAX:,}, not {op.to:,}."
                 )
             return SkipRecord(op.to), None
+        case CloseUndo():
+            state = undo.UNDONE if op.is_undone else undo.DISCARDED
+            return CommandsClosedRecord(request, settled, op.commands, state), None
         case SnapshotHold():
             return SnapshotHoldRecord(request, settled, op.name, op.held), None
         case SnapshotDelete():
@@ -274,7 +284,7 @@ def check_key(key: bytes) -> None:
     """Raise `InvalidRequest` if the key is empty, too long or reserved for the owner."""
     if not 0 < len(key) <= KEY_BYTES_MAX:
         raise InvalidRequest(f"An index key must be 1 to {KEY_BYTES_MAX} bytes long, not {len(key)}.")
-    if key.startswith((SEGMENTS, FEED_KEYS)):
+    if key.startswith((SEGMENTS, FEED_KEYS, UNDO_KEYS)):
         raise InvalidRequest("Invalid request from the client: the key is reserved for segments or logs.")
     if key < FIRST_VISIBLE_KEY and key >= VERSION_KEYS:
         raise InvalidRequest("Invalid request from the client: the key is reserved for object versions.")
@@ -319,6 +329,26 @@ def _check_change(
             raise InvalidRequest("Invalid request from the client: a deletion cannot change numeric fields.")
         values.append(KeyWrite(mutation.key, meta, size, crc, ANY, extents))
     _check_values(values, call, payload, check_target)
+
+
+def _without_undo_keys(op: ChangeKeys) -> ChangeKeys:
+    """Return what remains to be checked of an undo, which may read headers and copy and delete entries."""
+
+    def is_entry(key: bytes) -> bool:
+        return key.startswith(undo.ENTRIES) and len(key) <= KEY_BYTES_MAX + undo.ENTRY_KEY_BYTES
+
+    used = {each.key for each in op.mutations if is_entry(each.key) and each == KeyMutation(each.key)}
+    if len(op.mutations) > BATCH_KEYS_MAX or len({each.key for each in op.mutations}) < len(op.mutations):
+        return op
+    mutations = [
+        replace(each, source=each.key) if is_entry(each.source) and each.meta is not None else each
+        for each in op.mutations
+        if each.key not in used
+    ]
+    header_bytes = len(undo.HEADERS) + undo.ID_BYTES
+    headers = [key for key, _ in op.conditions if key.startswith(undo.HEADERS) and len(key) == header_bytes]
+    conditions = tuple(each for each in op.conditions if each[0] not in headers[:1])
+    return ChangeKeys(tuple(mutations) or (KeyMutation(FIRST_VISIBLE_KEY),), conditions, op.bounds)
 
 
 def _check_mirrored(op: WriteMirrored) -> None:

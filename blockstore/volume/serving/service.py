@@ -29,15 +29,18 @@ from blockstore.codec.messages import (
     AcceptLoss,
     ChangeKeys,
     ChangeSetting,
+    CloseUndo,
     EraseVolume,
     ExplainChunks,
     FeedChangeOp,
     FetchMarks,
     FetchRole,
     FetchSetting,
+    FetchUndo,
     Grant,
     HoldChanges,
     ListSubscriptions,
+    ListUndo,
     Lookup,
     LookupMany,
     Ok,
@@ -121,6 +124,7 @@ from blockstore.volume.serving.watch_driver import WatchDriver
 lazy from blockstore.volume.erasure.disk_cleaner import DiskCleaner
 lazy from blockstore.volume.serving.eraser import ErasureParts, VolumeEraser
 lazy from blockstore.volume.serving.subscriptions import SubscriptionHandler
+lazy from blockstore.volume.serving.undo import UndoHandler
 
 QUIET_SECONDS = 0.05
 """Background work stops pausing this long after the last call.
@@ -243,7 +247,14 @@ class VolumeService:
             context, self.checkpointer, self._writers.new_packer, self._space.wait_to_flatten, census
         )
         self.maintenance = VolumeMaintenance(
-            context, self.journal, self.checkpointer, self._packer, self._flattening, spans, census
+            context,
+            self.journal,
+            self.checkpointer,
+            self._packer,
+            self._flattening,
+            spans,
+            census,
+            self._auditor.commit_own,
         )
         self._reclaimer = VolumeReclaimer(
             context,
@@ -269,8 +280,9 @@ class VolumeService:
         self._reads = ReadHandler(
             context, lease, self._blocks, self.lookups, self._watches, self._usage, self.repair,
             weak_callback(self.stats), lambda call, op: this._require_feeds().read(call, op),
+            weak_callback(self._read_undo),
         )  # fmt: skip
-        self.schedule = SnapshotScheduler(context, self._records.submit, self._auditor.expire_snapshot)
+        self.schedule = SnapshotScheduler(context, self._records.submit, self._auditor.commit_own)
         self._has_seals = any(chunk in taken.to_seal for chunk, _ in self.state.chunks.open_chunks())
         self.checkpointer.covered_bytes = -taken.replayed_bytes
         self.checkpointer.covered_records = -taken.replayed_records
@@ -336,6 +348,10 @@ class VolumeService:
                 self._feed_nursery.start_soon(self._feeds.run)
         return self._feeds
 
+    def _read_undo(self, call: IncomingCall, op: FetchUndo | ListUndo) -> None:
+        assert isinstance(call.message, VolumeCall)
+        call.respond(UndoHandler(self._context, self.journal).read(call.peer, call.message, op))
+
     def _note_use(self) -> None:
         self.used_at = self._services.clock.now()
         self.activity.wake()
@@ -387,6 +403,12 @@ class VolumeService:
     def is_watched(self) -> bool:
         """Whether a watch is waiting, which is possible in every phase."""
         return self._watches.has_calls or (self._feeds is not None and self._feeds.has_calls)
+
+    @property
+    def due_at(self) -> float:
+        """The wall-clock time at which a schedule or the expiry of undoable commands has work."""
+        undo = self.maintenance.undo
+        return self.schedule.due_at if undo is None else min(self.schedule.due_at, undo.due_at)
 
     def has_work(self) -> bool:
         """Return True if a polling task is working, or will have work even if nothing else happens."""
@@ -615,7 +637,11 @@ class VolumeService:
             stamp = self._auditor.find_stamp(call.peer, message)
         elif self._records.respond_if_duplicate(call, message):
             return
-        wall = self._services.clock.wall()
+        wall, command = self._services.clock.wall(), None
+        if isinstance(message.op, CloseUndo):
+            UndoHandler(self._context, self.journal).check_closing(call.peer, message, message.op)
+        elif message.command is not None:
+            command = UndoHandler(self._context, self.journal).build_record(call.peer, message)
         record, value = to_record(message, call.payload.view, wall, self._lock_clock.time)
         if isinstance(record, RoleRecord):  # A step that is refused must not move the journal's sequence.
             self._lease.check()  # The refusal is a read of the role.
@@ -659,10 +685,10 @@ class VolumeService:
             reply(result)
 
         if stamp is None:
-            self._records.submit(message.request, record, value, on_result)
+            self._records.submit(message.request, record, value, on_result, command)
         else:
-            audited = with_stamp(record, stamp)
-            self._records.submit(message.request, audited, value, self._auditor.after_publishing(on_result))
+            audited, delayed = with_stamp(record, stamp), self._auditor.after_publishing(on_result)
+            self._records.submit(message.request, audited, value, delayed, command)
 
     def stats(self) -> dict[str, int | float | str]:
         """Return the volume's statistics by name."""

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from blockstore.codec.messages import (
     EXPIRY_SETTING,
+    NO_UNDO_SETTING,
     QUOTA_SETTING,
     VERSIONING_SETTING,
     VOLUME_SETTING_BYTES_MAX,
@@ -32,6 +33,7 @@ _SETTINGS: Final = {
     QUOTA_SETTING: _Setting("a quota", ("bucket", "tree"), ("admin", "node")),
     EXPIRY_SETTING: _Setting("expiry rules", ("bucket",), WRITERS),
     VERSIONING_SETTING: _Setting("versioning", ("bucket",), WRITERS),
+    NO_UNDO_SETTING: _Setting("an undo setting", ("bucket", "tree"), WRITERS),
 }
 
 

@@ -41,6 +41,7 @@ class VolumeBytes(msgspec.Struct):
     """What a volume contributes to limits, without replicas or parity."""
 
     own: int = 0  # Its current data, versions, snapshots and index.
+    undo: int = 0  # What undoable commands keep besides. It never causes a refusal.
     by_anchor: Counter[int] = msgspec.field(default_factory=Counter[int])
     """What only clones keep, for each anchor. Bytes that several anchors keep count for all of them."""
 
@@ -81,19 +82,25 @@ def measure_volume(
         if not n_read % SURVEY_STEP_CHUNKS:
             yield
     total = current = max(1, sum(sums.referenced for sums in by_placement.values()))
+    if state.undo is not None:
+        totals.undo = min(total, state.undo.estimate_reclaimable(has_snapshots=bool(state.snapshots)))
+    undoable = totals.undo  # A copy may share its bytes, so the usage is a better bound where it is known.
+    if state.map.usage.is_known:
+        undoable = min(undoable, max(0, total - state.map.usage.n_bytes))
+    current -= undoable
     if state.snapshots and state.map.usage.is_known:
         current = min(total, state.map.usage.n_bytes)
         current -= min(current, state.hidden_bytes)
     overridden = min(current, state.overridden_bytes)
     totals.own = sum(sums.referenced for sums in by_placement.values()) + _count_index_bytes(state)
-    totals.own = max(0, totals.own - overridden)
+    totals.own = max(0, totals.own - overridden - totals.undo)
     live, retained, reclaimable = Counter[DiskId](), Counter[DiskId](), Counter[DiskId]()
     for n_read, (placement, sums) in enumerate(by_placement.items(), 1):
         share = sums.referenced / total
         for disk in filter(None, placement.disks):
             live[disk] += round(share * (current - overridden) / placement.k)
-            retained[disk] += round((sums.cloned + share * (total - current)) / placement.k)
-            reclaimable[disk] += round((sums.garbage + share * overridden) / placement.k)
+            retained[disk] += round((sums.cloned + share * (total - current - undoable)) / placement.k)
+            reclaimable[disk] += round((sums.garbage + share * (overridden + undoable)) / placement.k)
         if not n_read % SURVEY_STEP_CHUNKS:
             yield
     runs = [run.info for run in state.map.runs if state.dead_index_bytes and not run.info.as_of]
@@ -240,7 +247,8 @@ def charge_volume(views: Views, volume: VolumeId, measured: VolumeBytes) -> list
         anchors = (key for key, names in clones.items() if any(matches(pattern, name) for name in names))
         kept_bytes = max((measured.by_anchor[anchor] for anchor in anchors), default=0)
         if is_own or kept_bytes:
-            charges.append(LimitUsage(pattern, is_own * measured.own + kept_bytes, int(is_own)))
+            n_bytes = is_own * measured.own + kept_bytes
+            charges.append(LimitUsage(pattern, n_bytes, int(is_own), is_own * measured.undo))
     return charges
 
 
@@ -252,7 +260,7 @@ class LimitTally:
         self._revision = self._clones_revision = 0
         self._bases = frozenset[VolumeId]()
         self._charges: dict[VolumeId, list[LimitUsage]] = {}
-        self._bytes, self._volumes = Counter[str](), Counter[str]()
+        self._bytes, self._volumes, self._undo = Counter[str](), Counter[str](), Counter[str]()
 
     def update(self, views: Views, survey: SpaceSurvey) -> tuple[LimitUsage, ...]:
         """Apply the survey's changes, and return the sums that are not empty."""
@@ -276,12 +284,15 @@ class LimitTally:
             ):
                 self._charges[volume] = charges
                 self._add(charges, 1)
-        sums = (LimitUsage(pattern, self._bytes[pattern], self._volumes[pattern]) for pattern in patterns)
+        sums = (
+            LimitUsage(each, self._bytes[each], self._volumes[each], self._undo[each]) for each in patterns
+        )
         return tuple(usage for usage in sums if usage.n_bytes or usage.n_volumes)
 
     def _add(self, charges: Iterable[LimitUsage], sign: int) -> None:
         for charge in charges:
             self._bytes[charge.pattern] += sign * charge.n_bytes
             self._volumes[charge.pattern] += sign * charge.n_volumes
+            self._undo[charge.pattern] += sign * charge.undo_bytes
             if not (self._bytes[charge.pattern] or self._volumes[charge.pattern]):
-                del self._bytes[charge.pattern], self._volumes[charge.pattern]
+                del self._bytes[charge.pattern], self._volumes[charge.pattern], self._undo[charge.pattern]

@@ -93,6 +93,7 @@ def state_stats(state: VolumeState) -> dict[str, int]:
         **state.chunks.totals(),
         **_quota_stats(state),
         **_feed_stats(state),
+        **_undo_stats(state),
     }
 
 
@@ -119,6 +120,13 @@ def _feed_stats(state: VolumeState) -> dict[str, int]:
         "backlog_bytes": sum(each.n_bytes for each in subscriptions),
         "overflowed_subscriptions": sum(each.lost_after is not None for each in subscriptions),
     }
+
+
+def _undo_stats(state: VolumeState) -> dict[str, int]:
+    """Return what undoable commands keep, or nothing if there are none."""
+    if state.undo is None or not state.undo.totals.n_open:
+        return {}
+    return {"undo_commands": state.undo.totals.n_open, "undo_bytes": state.undo.totals.n_bytes}
 
 
 def find_backlogs(state: VolumeState) -> tuple[tuple[str, float, bool], ...]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import trio
 
-from blockstore.codec.files.journal_record import ChunkOpenedRecord, JournalRecord
+from blockstore.codec.files.journal_record import ChunkOpenedRecord, CommandRecord, JournalRecord
 from blockstore.codec.files.run_file import Result
 from blockstore.codec.grant import grant_token
 from blockstore.codec.messages import Failed, Grant, Granted, Placement, VolumeCall
@@ -48,14 +48,24 @@ class RecordSubmitter:
         )
 
     def submit(
-        self, request: RequestId, record: JournalRecord, value: memoryview | None, on_result: OnResult
+        self,
+        request: RequestId,
+        record: JournalRecord,
+        value: memoryview | None,
+        on_result: OnResult,
+        command: CommandRecord | None = None,
     ) -> None:
         """Submit a record to the journal and call `on_result` with its outcome."""
         self._owner.expect(request, on_result, 0 if value is None else len(value))
-        self._submit_expected(request, record, value, {})
+        self._submit_expected(request, record, value, command, {})
 
     def _submit_expected(
-        self, request: RequestId, record: JournalRecord, value: memoryview | None, held: HeldBlocks
+        self,
+        request: RequestId,
+        record: JournalRecord,
+        value: memoryview | None,
+        command: CommandRecord | None,
+        held: HeldBlocks,
     ) -> None:
         """Submit a registered request's record, first loading any index blocks that it needs."""
         owner = self._owner
@@ -65,12 +75,12 @@ class RecordSubmitter:
             if error is not None:
                 owner.refuse((request,), error)
             elif not self.is_stopped:
-                self._submit_expected(request, record, value, held)
+                self._submit_expected(request, record, value, command, held)
 
         while True:
             try:
                 with owner.state.map.cache.holding(held):
-                    owner.submit(request, record, value)
+                    owner.submit(request, record, value, command)
                 self._journal.wake()
                 return
             except BlocksMissing as missing:

@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+import os
 import stat
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
+import click
+
 from blockstore.errors import InvalidRequest
+from blockstore.formatting import escape_name
 from blockstore.sync.reporting import SkippedEntry
+from blockstore_cli.address import is_object_address
 
 NAMES_SHOWN = 5
+
+force_delete_option = click.option(
+    "--force", is_flag=True, help="Let --delete remove a folder of TARGET that is named like SOURCE."
+)
 
 CHANGE_SYMBOLS = {"added": "+", "changed": "~", "removed": "-"}
 """The symbol printed before the name for each kind of change."""
@@ -30,6 +39,21 @@ def format_deletion_prompt(names: Sequence[str]) -> str:
     first = ", ".join(map(repr, names[:NAMES_SHOWN]))
     more = f" and {len(names) - NAMES_SHOWN:,} more" if len(names) > NAMES_SHOWN else ""
     return f"These files are not in the source: {first}{more}. Delete them from the target"
+
+
+def refuse_own_folder(sources: Sequence[str], target: str, deletes_folder: Callable[[str], bool]) -> None:
+    """Refuse to delete the folder of the target that is named like the only source.
+
+    That is what `--delete data/* TARGET` does on the day that the pattern matches one directory.
+    """
+    path = sources[0].partition(":")[2] if is_object_address(sources[0]) else os.path.abspath(sources[0])
+    name = path.rstrip("/").rpartition("/")[2]
+    if len(sources) == 1 and name and deletes_folder(name):
+        folder = escape_name(f"{target.rstrip('/')}{'' if target.endswith(':') else '/'}{name}")
+        raise InvalidRequest(
+            f"This would delete {folder}, because the contents of {escape_name(sources[0])} are copied "
+            "directly into the target. Nothing was changed."
+        ).with_remedy(f"To update that folder, make {folder} the target. To delete it, pass --force.")
 
 
 def check_regular_file(path: Path) -> int:

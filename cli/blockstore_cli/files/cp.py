@@ -7,10 +7,11 @@ from functools import partial
 
 import click
 
+from blockstore import ObjectInfo
 from blockstore.errors import InvalidRequest
 from blockstore.formatting import escape_name, format_size
 from blockstore.sync.bucket_directions import SyncDirection
-from blockstore.sync.bucket_sync import BucketPlan, execute_sync, plan_sync
+from blockstore.sync.bucket_sync import BucketPlan, Connect, execute_sync, plan_sync
 from blockstore.sync.object_transfer import copy_object
 from blockstore.sync.reporting import SkippedEntry
 from blockstore_cli.address import (
@@ -21,15 +22,21 @@ from blockstore_cli.address import (
     resolve_destination,
 )
 from blockstore_cli.files import skipped, transfers
-from blockstore_cli.files.change_output import object_to_json
-from blockstore_cli.files.copy_messages import CHANGE_SYMBOLS, format_deletion_prompt, uncopyable_files_error
+from blockstore_cli.files.copy_messages import (
+    CHANGE_SYMBOLS,
+    force_delete_option,
+    format_deletion_prompt,
+    refuse_own_folder,
+    uncopyable_files_error,
+)
 from blockstore_cli.files.filter_options import FilteringCommand, filter_options, parse_filter_options
-from blockstore_cli.files.objects import exact_option, get, put
+from blockstore_cli.files.objects import exact_option, get, print_stored, put
 from blockstore_cli.files.protected_files import protect_own_files
 from blockstore_cli.files.sources import build_direction, build_multi_source_direction
-from blockstore_cli.output import ProgressLine, confirm, print_result
+from blockstore_cli.output import ProgressLine, print_result
 from blockstore_cli.settings import example, settings
 from blockstore_cli.trees.dispatch import ObjectCommand
+from blockstore_cli.undoable import Undoable, permanent_option
 
 
 class ObjectCopyCommand(FilteringCommand, ObjectCommand):
@@ -65,6 +72,8 @@ class ObjectCopyCommand(FilteringCommand, ObjectCommand):
     help="Delete files and objects under TARGET that are not in SOURCE. Requires -r.",
 )
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation before deleting.")
+@force_delete_option
+@permanent_option
 @exact_option
 def cp(
     sources: tuple[str, ...],
@@ -79,6 +88,8 @@ def cp(
     dry_run: bool,
     delete: bool,
     yes: bool,
+    force: bool,
+    permanent: bool,
     exact: bool,
 ) -> None:
     """Copy files to, from or between buckets.
@@ -121,13 +132,29 @@ def cp(
             raise InvalidRequest("--files-from requires exactly one source directory.")
         rules = parse_filter_options(include, exclude, exclude_from, None, sources).rules
         direction = build_multi_source_direction(sources, target, rules, recursive=recursive, delete=delete)
-        _copy_tree(direction, skip, checksum, dry_run, delete, yes)
     elif recursive:
         filters = parse_filter_options(include, exclude, exclude_from, files_from, sources)
         direction = build_direction(sources[0], target, filters, delete=delete)
-        _copy_tree(direction, skip, checksum, dry_run, delete, yes)
     else:
-        _copy_single(sources[0], target, exact)
+        _copy_single(sources[0], target, exact, permanent)
+        return
+    options = ["-r"] * recursive + ["--delete"] * delete
+    with Undoable(*options, *sources, target, permanent=permanent or dry_run) as undo:
+        bucket = parse_object_address(target).bucket if is_object_address(target) else None
+        connect = partial(transfers.open_buckets, settings(), undo, bucket)
+        plan = transfers.run(
+            partial(plan_sync, direction, connect, ProgressLine, by_checksum=checksum, delete=delete)
+        )
+        _check_skipped(plan, skip)
+        if dry_run:
+            _print_plan(direction, plan, undo)
+        else:
+            if plan.extraneous:
+                refuse_own_folder(sources, target, lambda name: not force and name in plan.vanishing)
+                names = [direction.target_name(entry.name) for entry in plan.extraneous]
+                undo.confirm(format_deletion_prompt(names), yes, bucket)
+            _execute(direction, connect, plan, undo)
+    skipped.exit_if_skipped(plan.left_out, skip=skip)
 
 
 def _reject_recursive_options(options: Mapping[str, object]) -> None:
@@ -137,75 +164,67 @@ def _reject_recursive_options(options: Mapping[str, object]) -> None:
             raise InvalidRequest(f"--{option} requires -r.")
 
 
-def _copy_single(source: str, target: str, exact: bool) -> None:
+def _copy_single(source: str, target: str, exact: bool, permanent: bool) -> None:
     """Copy one file or object by uploading, downloading or copying between buckets."""
     context = click.get_current_context()
     if is_object_address(source) and is_object_address(target):
-        copy_between_buckets(parse_object_address(source, name_needed=True), target, exact)
+        copy_between_buckets(parse_object_address(source, name_needed=True), target, exact, permanent)
     elif is_object_address(source):
         context.invoke(get, source=source, target=target, start=0, end=None)
     else:
-        context.invoke(put, source=source, target=target, if_absent=False, if_etag=None, meta=(), exact=exact)
+        context.invoke(put, source=source, target=target, meta=(), exact=exact, permanent=permanent)
 
 
-def copy_between_buckets(source: ObjectAddress, target: str, exact: bool) -> None:
+def copy_between_buckets(source: ObjectAddress, target: str, exact: bool, permanent: bool) -> None:
     """Copy one object to another object address and print the result."""
     target_address = resolve_destination(target, object_basename(source.name), exact=exact)
     config = settings()
 
-    async def copy() -> None:
+    async def copy() -> ObjectInfo:
         async with transfers.open_async_store(config) as store:
             bucket = await store.bucket(target_address.bucket)
             reader = await transfers.open_async_reader(store, source)
             progress = ProgressLine("copied", 1, (await reader.stat(source.name)).size)
-            await copy_object(reader, source.name, bucket, target_address.name, progress)
+            async with undo.cover_async(bucket):
+                await copy_object(reader, source.name, bucket, target_address.name, progress)
             progress.end()
-            info = await bucket.stat(target_address.name)
-        print_result(
-            object_to_json(info), f"Stored {escape_name(str(target_address))} ({format_size(info.size)})."
-        )
+            return await bucket.stat(target_address.name)
 
-    transfers.run(copy)
+    with Undoable(str(source), target, permanent=permanent) as undo:
+        info = transfers.run(copy)
+    print_stored(target_address, info, undo)
 
 
-def _copy_tree(
-    direction: SyncDirection, skip: bool, checksum: bool, dry_run: bool, delete: bool, yes: bool
-) -> None:
-    """Plan a recursive copy, then run it or, in a dry run, print its changes."""
-    connect = partial(transfers.open_buckets, settings())
-    plan = transfers.run(
-        partial(plan_sync, direction, connect, ProgressLine, by_checksum=checksum, delete=delete)
-    )
+def _check_skipped(plan: BucketPlan, skip: bool) -> None:
     blockers = [entry for entry in plan.left_out if entry.requires_skip_option]
     if blockers and not skip:
         raise uncopyable_files_error(blockers, len(plan.changes) + plan.n_equal)
     skipped.report_skipped(plan.left_out)
-    if dry_run:
-        for change in plan.changes + plan.extraneous:
-            name = direction.target_name(change.name)
-            print_result(
-                {"change": change.kind, "name": name, "size": change.size},
-                f"{CHANGE_SYMBOLS[change.kind]} {escape_name(name)}  {format_size(change.size)}",
-            )
-        _report(plan, ProgressLine("", 0, 0), plan.left_out, dry_run=True)
-    else:
-        if plan.extraneous:
-            confirm(
-                format_deletion_prompt([direction.target_name(entry.name) for entry in plan.extraneous]), yes
-            )
-        progress = ProgressLine("copied", len(plan.changes), sum(change.size for change in plan.changes))
-        deleted, left_out = ProgressLine("deleted", len(plan.extraneous), 0), list[SkippedEntry]()
-        transfers.run(partial(execute_sync, direction, connect, plan, progress, deleted, left_out.append))
-        left_out.sort()
-        skipped.report_skipped(left_out)
-        plan.left_out.extend(left_out)
-        _report(plan, progress, plan.left_out, dry_run=False)
-    skipped.exit_if_skipped(plan.left_out, skip=skip)
 
 
-def _report(plan: BucketPlan, progress: ProgressLine, left_out: list[SkippedEntry], *, dry_run: bool) -> None:
+def _print_plan(direction: SyncDirection, plan: BucketPlan, undo: Undoable) -> None:
+    for change in plan.changes + plan.extraneous:
+        name = direction.target_name(change.name)
+        print_result(
+            {"change": change.kind, "name": name, "size": change.size},
+            f"{CHANGE_SYMBOLS[change.kind]} {escape_name(name)}  {format_size(change.size)}",
+        )
+    _report(plan, ProgressLine("", 0, 0), undo, dry_run=True)
+
+
+def _execute(direction: SyncDirection, connect: Connect, plan: BucketPlan, undo: Undoable) -> None:
+    progress = ProgressLine("copied", len(plan.changes), sum(change.size for change in plan.changes))
+    deleted, left_out = ProgressLine("deleted", len(plan.extraneous), 0), list[SkippedEntry]()
+    transfers.run(partial(execute_sync, direction, connect, plan, progress, deleted, left_out.append))
+    left_out.sort()
+    skipped.report_skipped(left_out)
+    plan.left_out.extend(left_out)
+    _report(plan, progress, undo, dry_run=False)
+
+
+def _report(plan: BucketPlan, progress: ProgressLine, undo: Undoable, *, dry_run: bool) -> None:
     """Print the final summary of a copy or a dry run."""
-    n_deleted = len(plan.extraneous)
+    n_deleted, left_out = len(plan.extraneous), plan.left_out
     report = {
         "objects": len(plan.changes) if dry_run else progress.items,
         "bytes": sum(change.size for change in plan.changes) if dry_run else progress.bytes,
@@ -219,4 +238,6 @@ def _report(plan: BucketPlan, progress: ProgressLine, left_out: list[SkippedEntr
     text += f"; {plan.n_equal:,} unchanged" if plan.n_equal else ""
     text += f"; {'would delete' if dry_run else 'deleted'} {n_deleted:,}" if n_deleted else ""
     text += f"; {len(left_out):,} skipped" if left_out else ""
-    print_result(report, text + "." + (" Nothing was changed." if dry_run else ""))
+    has_destroyed = bool(n_deleted) or any(change.kind == "changed" for change in plan.changes)
+    ending = " Nothing was changed." if dry_run else undo.describe(has_destroyed=has_destroyed)
+    print_result(report | undo.report(), f"{text}.{ending}")

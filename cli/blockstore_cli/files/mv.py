@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
 from functools import partial
 
 import click
 
+from blockstore import aio
 from blockstore.errors import InvalidRequest, NotFound
-from blockstore.formatting import escape_name
+from blockstore.formatting import escape_name, format_count
 from blockstore.sync.bucket_prefix import as_folder
 from blockstore.sync.object_groups import PrefixCopy
 from blockstore.sync.object_transfer import is_missing_object
@@ -24,6 +27,7 @@ from blockstore_cli.files.sources import refuse_overlap
 from blockstore_cli.output import ProgressLine, print_result
 from blockstore_cli.settings import CliSettings, example, settings
 from blockstore_cli.trees.dispatch import ObjectCommand
+from blockstore_cli.undoable import Undoable, permanent_option
 
 
 @click.command(
@@ -34,7 +38,8 @@ from blockstore_cli.trees.dispatch import ObjectCommand
 @click.argument("target", metavar="BUCKET:NAME")
 @click.option("-r", "--recursive", is_flag=True, help="Move all objects under the source prefix.")
 @exact_option
-def mv(source: str, target: str, recursive: bool, exact: bool) -> None:
+@permanent_option
+def mv(source: str, target: str, recursive: bool, exact: bool, permanent: bool) -> None:
     """Rename objects or move them to another bucket.
 
     An existing object with the target name is replaced. Within a bucket, the data of large objects is not
@@ -52,26 +57,36 @@ def mv(source: str, target: str, recursive: bool, exact: bool) -> None:
             raise InvalidRequest("--exact applies to a single object. It cannot be used with -r.")
         to = parse_writable_address(target)
         refuse_overlap(address, to, delete=False)
-        n_moved = transfers.run(partial(_move_folder, settings(), address, to))
-        print_result(
-            {"objects": n_moved}, f"Moved {n_moved:,} object{'s' * (n_moved != 1)} to {escape_name(str(to))}."
-        )
+        with Undoable("-r", source, target, permanent=permanent) as undo:
+            n_moved = transfers.run(partial(_move_folder, settings(), undo, address, to))
+        text = f"Moved {format_count(n_moved, 'object')} to {escape_name(str(to))}."
+        print_result({"objects": n_moved, **undo.report()}, text + undo.describe(is_move=True))
         return
     to = resolve_destination(target, object_basename(address.name), exact=exact)
     if to == address:
         raise InvalidRequest(f"Cannot move {escape_name(source)} to itself.")
-    transfers.run(partial(_move_one, settings(), address, to))
+    with Undoable(source, target, permanent=permanent) as undo:
+        transfers.run(partial(_move_one, settings(), undo, address, to))
     print_result(
-        {"bucket": to.bucket, "name": to.name, "objects": 1},
-        f"Moved {escape_name(str(address))} to {escape_name(str(to))}.",
+        {"bucket": to.bucket, "name": to.name, "objects": 1, **undo.report()},
+        f"Moved {escape_name(str(address))} to {escape_name(str(to))}.{undo.describe(is_move=True)}",
     )
 
 
-async def _move_one(settings: CliSettings, address: ObjectAddress, to: ObjectAddress) -> None:
-    """Move one object, and suggest -r if the source turns out to be a folder."""
-    progress = ProgressLine("moved", 1, 0)
+@asynccontextmanager
+async def _open_buckets(
+    settings: CliSettings, undo: Undoable, address: ObjectAddress, to: ObjectAddress
+) -> AsyncGenerator[tuple[aio.Bucket, aio.Bucket]]:
     async with transfers.open_async_store(settings) as store:
         source, bucket = await store.bucket(address.bucket), await store.bucket(to.bucket)
+        async with undo.cover_async(source), undo.cover_async(bucket):
+            yield source, bucket
+
+
+async def _move_one(settings: CliSettings, undo: Undoable, address: ObjectAddress, to: ObjectAddress) -> None:
+    """Move one object, and suggest -r if the source turns out to be a folder."""
+    progress = ProgressLine("moved", 1, 0)
+    async with _open_buckets(settings, undo, address, to) as (source, bucket):
         try:
             await transfers.move_object(source, address.name, bucket, to.name, progress)
         except NotFound as error:
@@ -82,11 +97,12 @@ async def _move_one(settings: CliSettings, address: ObjectAddress, to: ObjectAdd
     progress.end()
 
 
-async def _move_folder(settings: CliSettings, address: ObjectAddress, to: ObjectAddress) -> int:
+async def _move_folder(
+    settings: CliSettings, undo: Undoable, address: ObjectAddress, to: ObjectAddress
+) -> int:
     """Move all objects under a prefix and return the number moved."""
     source_prefix, target_prefix = as_folder(address.name), as_folder(to.name)
-    async with transfers.open_async_store(settings) as store:
-        source, bucket = await store.bucket(address.bucket), await store.bucket(to.bucket)
+    async with _open_buckets(settings, undo, address, to) as (source, bucket):
         sizes = {
             info.name[len(source_prefix) :]: info.size async for info in source.list(prefix=source_prefix)
         }

@@ -13,7 +13,7 @@ import click
 
 import blockstore
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound
-from blockstore.formatting import escape_name, format_size
+from blockstore.formatting import escape_name, format_count, format_size
 from blockstore.sync.bucket_prefix import as_folder
 from blockstore.sync.local_source import open_source
 from blockstore.sync.local_target import TargetDirectory, target_error, unsafe_path_reason
@@ -35,11 +35,12 @@ from blockstore_cli.files.version_output import (
     check_version_target,
     version_option,
 )
-from blockstore_cli.output import ProgressLine, confirm, format_table, print_notice, print_result
+from blockstore_cli.output import ProgressLine, format_table, print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
 from blockstore_cli.signals import interrupt_on_termination
 from blockstore_cli.timestamps import format_timestamp
 from blockstore_cli.trees.dispatch import ObjectCommand
+from blockstore_cli.undoable import Undoable, permanent_option
 
 POSITION_MAX = 2**62
 
@@ -63,8 +64,15 @@ exact_option = click.option(
 @click.option("--if-etag", metavar="ETAG", help="Write only if the object still has this etag.")
 @click.option("--meta", multiple=True, metavar="KEY=VALUE", help="Add a metadata entry. Can be repeated.")
 @exact_option
+@permanent_option
 def put(
-    source: str, target: str, if_absent: bool, if_etag: str | None, meta: tuple[str, ...], exact: bool
+    source: str,
+    target: str,
+    if_absent: bool,
+    if_etag: str | None,
+    meta: tuple[str, ...],
+    exact: bool,
+    permanent: bool,
 ) -> None:
     """Store a file or standard input as an object.
 
@@ -81,8 +89,15 @@ def put(
             data = cast("BinaryIO", stack.enter_context(open_source(Path(source), progress)))
         store = stack.enter_context(settings().open())
         bucket = store.bucket(address.bucket)
+        undo = stack.enter_context(Undoable(source, target, permanent=permanent))
+        stack.enter_context(undo.cover(bucket))
         info = bucket.put(address.name, data, metadata=metadata, if_absent=if_absent, if_etag=if_etag)
-    print_result(object_to_json(info), f"Stored {escape_name(str(address))} ({format_size(info.size)}).")
+    print_stored(address, info, undo)
+
+
+def print_stored(address: ObjectAddress, info: blockstore.ObjectInfo, undo: Undoable) -> None:
+    text = f"Stored {escape_name(str(address))} ({format_size(info.size)}).{undo.describe()}"
+    print_result(object_to_json(info) | undo.report(), text)
 
 
 @click.command(
@@ -198,13 +213,20 @@ def stat(targets: tuple[str, ...], version: str | None) -> None:
 @version_option
 @bypass_option
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation with -r or --version.")
+@permanent_option
 def rm(
-    targets: tuple[str, ...], recursive: bool, version: str | None, bypass_governance: bool, yes: bool
+    targets: tuple[str, ...],
+    recursive: bool,
+    version: str | None,
+    bypass_governance: bool,
+    yes: bool,
+    permanent: bool,
 ) -> None:
     """Delete objects.
 
-    Deleted objects remain in existing snapshots, and as versions while the bucket's versioning is on. With
-    --version, the command deletes that version or delete marker permanently.
+    `blockstore undo` brings them back for a day. They also remain in existing snapshots, and as versions
+    while the bucket's versioning is on. With --version, the command deletes that version or delete marker
+    permanently.
     """
     addresses = [parse_writable_address(target) for target in targets]
     check_version_target(addresses, version)
@@ -217,11 +239,14 @@ def rm(
         return
     if bypass_governance:
         raise click.UsageError("--bypass-governance needs --version.")
-    n_deleted = _remove_folders(addresses, yes) if recursive else _remove_named(addresses)
-    print_result({"deleted": n_deleted}, f"Deleted {n_deleted:,} object{'s' * (n_deleted != 1)}.")
+    with Undoable(*["-r"] * recursive, *targets, permanent=permanent) as undo:
+        n_deleted = _remove_folders(addresses, undo, yes) if recursive else _remove_named(addresses, undo)
+    size = "" if undo.n_bytes is None else f" ({format_size(undo.n_bytes)})"
+    text = f"Deleted {format_count(n_deleted, 'object')}{size}.{undo.describe(has_destroyed=True)}"
+    print_result({"deleted": n_deleted, **undo.report()}, text)
 
 
-def _remove_named(addresses: list[ObjectAddress]) -> int:
+def _remove_named(addresses: list[ObjectAddress], undo: Undoable) -> int:
     """Delete the named objects and return their count; report missing ones at the end."""
     for address in addresses:
         if not address.name:
@@ -229,10 +254,12 @@ def _remove_named(addresses: list[ObjectAddress]) -> int:
                 f"{address} is a bucket. Specify an object, or pass -r to delete all objects in the bucket."
             )
     missing: list[ObjectAddress] = []
-    with settings().open() as store:
+    with settings().open() as store, ExitStack() as stack:
         buckets = {
             name: store.bucket(name) for name in dict.fromkeys(address.bucket for address in addresses)
         }
+        for bucket in buckets.values():
+            stack.enter_context(undo.cover(bucket))
         notices = [_describe_kept_versions(bucket) for bucket in buckets.values()]
         for address in addresses:
             try:
@@ -267,11 +294,11 @@ def missing_names_error(first: str, kind: str, name: str, n_missing: int, n_name
     return NotFound(first, kind, name)
 
 
-def _remove_folders(addresses: list[ObjectAddress], yes: bool) -> int:
+def _remove_folders(addresses: list[ObjectAddress], undo: Undoable, yes: bool) -> int:
     """Delete the objects under each prefix and return their count; fail if a prefix had none."""
     n_deleted, missing = 0, list[ObjectAddress]()
     for address in addresses:
-        if n_below := _remove_folder(address, yes):
+        if n_below := _remove_folder(address, undo, yes):
             n_deleted += n_below
         else:
             missing.append(address)
@@ -281,7 +308,7 @@ def _remove_folders(addresses: list[ObjectAddress], yes: bool) -> int:
     return n_deleted
 
 
-def _remove_folder(address: ObjectAddress, yes: bool) -> int:
+def _remove_folder(address: ObjectAddress, undo: Undoable, yes: bool) -> int:
     """Delete the objects in a folder after confirmation, and return their number."""
     from blockstore_cli.files import transfers  # The other commands start faster without the async API.
 
@@ -290,14 +317,15 @@ def _remove_folder(address: ObjectAddress, yes: bool) -> int:
         names: list[str] = []
         bucket = store.bucket(address.bucket)
         notice = _describe_kept_versions(bucket)
+        undo.admit(bucket)
         for entry in bucket.list(prefix=as_folder(address.name)):
             names.append(entry.name)
             progress.advance(1, entry.size)
         progress.end()
     if not names:
         return 0
-    confirm(f"Delete {len(names):,} object{'s' * (len(names) != 1)} under {str(address)!r}", yes)
-    transfers.run(partial(transfers.remove, settings(), address.bucket, names))
+    undo.confirm(f"Delete {format_count(len(names), 'object')} under {str(address)!r}", yes, address.bucket)
+    transfers.run(partial(transfers.remove, settings(), undo, address.bucket, names))
     if notice:
         print_notice(notice)
     return len(names)

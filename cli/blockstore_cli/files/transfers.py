@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import blockstore
 from blockstore import aio
@@ -13,6 +13,7 @@ from blockstore_cli.address import ObjectAddress
 from blockstore_cli.output import ProgressLine
 from blockstore_cli.settings import CliSettings
 from blockstore_cli.signals import interrupt_on_termination
+from blockstore_cli.undoable import Undoable
 
 
 def run[Result](program: Callable[[], Awaitable[Result]]) -> Result:
@@ -62,9 +63,13 @@ class StoreBuckets:
 
 
 @asynccontextmanager
-async def open_buckets(settings: CliSettings) -> AsyncGenerator[StoreBuckets]:
-    """Open the store for one phase of a synchronization."""
-    async with open_async_store(settings) as store:
+async def open_buckets(
+    settings: CliSettings, undo: Undoable, target: str | None
+) -> AsyncGenerator[StoreBuckets]:
+    """Open the store for one phase of a synchronization, whose target is this bucket or a local directory."""
+    async with open_async_store(settings) as store, AsyncExitStack() as stack:
+        if target is not None:
+            await stack.enter_async_context(undo.cover_async(await store.bucket(target)))
         yield StoreBuckets(store)
 
 
@@ -88,9 +93,11 @@ async def move_object(
             return
 
 
-async def remove(settings: CliSettings, bucket: str, names: Sequence[str]) -> None:
+async def remove(settings: CliSettings, undo: Undoable, name: str, names: Sequence[str]) -> None:
     """Delete the named objects from a bucket while showing progress."""
     progress = ProgressLine("deleted", len(names), 0)
     async with open_async_store(settings) as store:
-        await delete_names(await store.bucket(bucket), names, progress)
+        bucket = await store.bucket(name)
+        async with undo.cover_async(bucket):
+            await delete_names(bucket, names, progress)
     progress.end()

@@ -130,6 +130,9 @@ class TreeCopyPlan:
         """The target paths to delete, or after `execute` those that were deleted."""
         return [path for mirror in self._mirrors for path in mirror.extraneous]
 
+    def deletes_folder(self, name: str) -> bool:
+        return any(mirror.deletes_folder(name) for mirror in self._mirrors)
+
     def add_job(self, path: str, job: CopyJob) -> None:
         self._jobs.append((path, job))
 

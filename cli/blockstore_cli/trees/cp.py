@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Sequence
+from contextlib import ExitStack
 from functools import partial
 
 import click
@@ -14,7 +15,12 @@ from blockstore.errors import AlreadyExists, InvalidRequest
 from blockstore.formatting import escape_name, format_size
 from blockstore.sync.reporting import SkippedEntry
 from blockstore_cli.address import is_object_address
-from blockstore_cli.files.copy_messages import CHANGE_SYMBOLS, format_deletion_prompt
+from blockstore_cli.files.copy_messages import (
+    CHANGE_SYMBOLS,
+    force_delete_option,
+    format_deletion_prompt,
+    refuse_own_folder,
+)
 from blockstore_cli.files.filter_options import (
     FilteringCommand,
     filter_options,
@@ -24,7 +30,7 @@ from blockstore_cli.files.output_streams import open_output_stream
 from blockstore_cli.files.protected_files import protect_own_files
 from blockstore_cli.files.skipped import describe_skipped, exit_if_skipped, report_skipped
 from blockstore_cli.files.sources import is_contents_only
-from blockstore_cli.output import ProgressLine, confirm, print_result
+from blockstore_cli.output import ProgressLine, print_result
 from blockstore_cli.settings import example, settings
 from blockstore_cli.trees.copy_plan import TreeCopyPlan
 from blockstore_cli.trees.overlaps import refuse_deleting_mounts, refuse_local_overlaps
@@ -37,6 +43,7 @@ from blockstore_cli.trees.paths import (
     write_file_to_stream,
 )
 from blockstore_cli.trees.reference_copy import find_reference_copy, locate_sources, open_sources
+from blockstore_cli.undoable import Undoable, permanent_option
 
 
 class TreeCopyCommand(FilteringCommand, TreeCommand):
@@ -72,6 +79,8 @@ class TreeCopyCommand(FilteringCommand, TreeCommand):
 )
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation before deleting.")
 @click.option("--skip", is_flag=True, help="Skip files that cannot be copied, and exit successfully.")
+@force_delete_option
+@permanent_option
 def cp(
     sources: tuple[str, ...],
     target: str,
@@ -85,6 +94,8 @@ def cp(
     dry_run: bool,
     yes: bool,
     skip: bool,
+    force: bool,
+    permanent: bool,
 ) -> None:
     """Copy files and directories to, from or within a file tree.
 
@@ -124,7 +135,8 @@ def cp(
 
     blockstore.keep_freed_memory()
     protect_own_files()
-    with settings().open() as store:
+    undo, volume = Undoable(*["--delete"] * delete, *sources, target, permanent=permanent or dry_run), None
+    with undo, settings().open() as store, ExitStack() as stack:
         refuse_local_overlaps(store, sources, target, overwrites=replace or delete)
         plan = TreeCopyPlan(progress.advance, record_skipped, replace=replace, delete=delete)
         has_options = bool(include or exclude or exclude_from or files_from is not None or delete or dry_run)
@@ -139,7 +151,9 @@ def cp(
             ).with_remedy("Otherwise, mount the target's tree and name the target by its local path.")
         elif is_upload:
             tree_path = parse_tree_path(target)
-            plan.add_to_tree(open_tree(store, tree_path), sources, tree_path, filters)
+            tree, volume = open_tree(store, tree_path), tree_path.tree
+            plan.add_to_tree(tree, sources, tree_path, filters)
+            stack.enter_context(undo.cover(tree))
         else:
             tree_paths = open_sources(store, sources, mounted_sources) or [
                 parse_tree_path(source) for source in sources
@@ -155,11 +169,12 @@ def cp(
             report_skipped(skipped)
             return
         if plan.extraneous:
-            confirm(format_deletion_prompt(plan.extraneous), yes)
+            refuse_own_folder(sources, target, lambda name: not force and plan.deletes_folder(name))
+            undo.confirm(format_deletion_prompt(plan.extraneous), yes, volume)
         _execute(plan, target)
     progress.end()
     report_skipped(skipped)
-    _print_totals(plan, skipped, delete=delete)
+    _print_totals(plan, skipped, undo, delete=delete)
     exit_if_skipped(skipped, skip=skip)
 
 
@@ -192,7 +207,9 @@ def _execute(plan: TreeCopyPlan, target: str) -> None:
         raise target_exists_error(str(error.filename or target)) from error
 
 
-def _print_totals(plan: TreeCopyPlan, skipped: Sequence[SkippedEntry], *, delete: bool) -> None:
+def _print_totals(
+    plan: TreeCopyPlan, skipped: Sequence[SkippedEntry], undo: Undoable, *, delete: bool
+) -> None:
     report: dict[str, object] = {"names": plan.n_names, "bytes": plan.n_bytes}
     if delete:
         report["deleted"] = len(plan.extraneous)
@@ -200,7 +217,8 @@ def _print_totals(plan: TreeCopyPlan, skipped: Sequence[SkippedEntry], *, delete
         report["left_out"] = [{"name": argument.name, "reason": argument.reason} for argument in skipped]
     text = f"Copied {plan.n_names:,} item{'s' * (plan.n_names != 1)}, {format_size(plan.n_bytes)}"
     text += f"; deleted {len(plan.extraneous):,}" if plan.extraneous else ""
-    print_result(report, f"{text}; {len(skipped):,} skipped." if skipped else f"{text}.")
+    text += f"; {len(skipped):,} skipped" if skipped else ""
+    print_result(report | undo.report(), f"{text}.{undo.describe(has_destroyed=bool(plan.extraneous))}")
 
 
 def _files_from_error(source: str) -> InvalidRequest:

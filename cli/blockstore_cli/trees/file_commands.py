@@ -15,7 +15,7 @@ from blockstore.errors import InvalidRequest, NotFound
 from blockstore.formatting import escape_name, format_size
 from blockstore.trees.metadata import TreeEntry, list_if_present
 from blockstore_cli.files.objects import missing_names_error
-from blockstore_cli.output import ProgressLine, confirm, format_table, print_notice, print_result
+from blockstore_cli.output import ProgressLine, format_table, print_notice, print_result
 from blockstore_cli.settings import example, settings
 from blockstore_cli.timestamps import format_timestamp
 from blockstore_cli.trees.mounted_paths import (
@@ -35,6 +35,7 @@ from blockstore_cli.trees.paths import (
     resolve_target_path,
     write_file_to_stream,
 )
+from blockstore_cli.undoable import Undoable, permanent_option
 
 
 @click.command(
@@ -234,16 +235,18 @@ def mv(source: str, target: str) -> None:
 @click.argument("addresses", metavar="TREE:/PATH...", nargs=-1, required=True)
 @click.option("-r", "recursive", is_flag=True, help="Remove directories and their contents.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-def rm(addresses: tuple[str, ...], recursive: bool, yes: bool) -> None:
+@permanent_option
+def rm(addresses: tuple[str, ...], recursive: bool, yes: bool, permanent: bool) -> None:
     """Remove files or directories.
 
-    Removed files remain in existing snapshots.
+    `blockstore undo` brings them back for a day. They also remain in existing snapshots.
 
     A local path inside a mount works too, with your own permissions and much faster than `rm -r`. It must
     contain a slash, as in ./docs.
     """
     arguments, missing = [_parse_removed_path(text) for text in addresses], list[TreePathArgument]()
-    with settings().open() as store:
+    undo = Undoable(*["-r"] * recursive, *addresses, permanent=permanent)
+    with undo, settings().open() as store:
         opened = [open_argument(store, argument) for argument in arguments]
         tree_paths = [each.argument for each in opened]
         folders = {each.argument for each in opened if _is_folder(each.tree, each.argument.path)}
@@ -252,24 +255,29 @@ def rm(addresses: tuple[str, ...], recursive: bool, yes: bool) -> None:
             raise InvalidRequest(f"{first} is a directory. Pass -r to remove it and its contents.")
         for argument, tree_path in zip(arguments, tree_paths, strict=True):
             if tree_path in folders:
-                confirm(f"Remove {tree_path} and all its contents", yes)
+                undo.admit(store.file_tree(tree_path.tree))
+                undo.confirm(f"Remove {tree_path} and all its contents", yes, tree_path.tree)
             try:
                 if isinstance(argument, MountedPath):
                     os.lstat(argument.local)  # An earlier argument may have contained it.
                 tree = _spare_open_files(open_argument(store, argument))  # The answer may have taken long.
-                if tree_path in folders:
-                    _remove_folder(tree, tree_path.path)
-                else:
-                    tree.unlink(tree_path.path)
+                with undo.cover(tree):
+                    if tree_path in folders:
+                        _remove_folder(tree, tree_path.path)
+                    else:
+                        tree.unlink(tree_path.path)
             except NotFound:
                 raise
             except FileNotFoundError:
                 missing.append(tree_path)
             else:
-                print_result({"removed": str(tree_path)}, f"Removed {tree_path}.")
-    if missing:
-        description = f"file or directory {missing[0].path!r}"
-        raise missing_names_error(description, "file", missing[0].path, len(missing), len(tree_paths))
+                ending = (
+                    undo.describe(has_destroyed=True) if argument is arguments[-1] and not missing else ""
+                )
+                print_result({"removed": str(tree_path), **undo.report()}, f"Removed {tree_path}.{ending}")
+        if missing:
+            description = f"file or directory {missing[0].path!r}"
+            raise missing_names_error(description, "file", missing[0].path, len(missing), len(tree_paths))
 
 
 def _parse_removed_path(text: str) -> TreePathArgument | MountedPath:

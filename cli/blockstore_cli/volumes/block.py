@@ -268,12 +268,14 @@ def read(source: str, target: str, offset: int, length: int | None) -> None:
 @click.argument("source", metavar="FILE|-")
 @click.option("--offset", type=BYTES, default=0, help="Start writing at this byte offset.")
 @click.option("--unconverted", is_flag=True, help="Write the bytes of a qcow2 or similar image as they are.")
+@click.option("--yes", is_flag=True, help="Do not ask before overwriting data.")
 @force_option
-def write(name: str, source: str, offset: int, unconverted: bool, force: bool) -> None:
+def write(name: str, source: str, offset: int, unconverted: bool, yes: bool, force: bool) -> None:
     """Write a file or standard input to a block device.
 
     The data is durable when the command returns. Any other client that is writing to the device loses write
-    access. Without --force, a device that an NBD gateway is using is refused.
+    access. Without --force, a device that an NBD gateway is using is refused. At a terminal, the command asks
+    before it overwrites data, which cannot be undone.
     """
     path = None if source == "-" else Path(source)
     if path is not None:
@@ -288,6 +290,9 @@ def write(name: str, source: str, offset: int, unconverted: bool, force: bool) -
                 f"{n_bytes:,} bytes at offset {offset:,} do not fit into {name}, which has {reader.size:,} "
                 "bytes."
             )
+        end = reader.size if path is None else offset + n_bytes
+        if sys.stdin.isatty() and not yes and offset < end and reader.next_data(offset) < end:
+            confirm(f"This cannot be undone without a snapshot. Overwrite the data in {name!r}", yes)
         device = open_unclaimed(store, view_of(reader), force)
         report_fence(device)
         progress = ProgressLine("written", 1, n_bytes)

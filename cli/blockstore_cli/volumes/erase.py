@@ -12,18 +12,21 @@ from blockstore.errors import ErasureIncomplete
 from blockstore.formatting import format_size
 from blockstore_cli.output import ProgressLine, escape_lines, print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
+from blockstore_cli.volumes.undo import discard_after_asking, open_undoable
 
 SHOWN_EVENTS_MAX = 20
 
 
 @click.command(cls=StoreCommand, epilog=example("blockstore erase customers"))
 @click.argument("volume")
-def erase(volume: str) -> None:
+@click.option("--yes", is_flag=True, help="Do not ask before discarding what `undo` keeps.")
+def erase(volume: str, yes: bool) -> None:
     """Remove a volume's deleted data from the store's files.
 
     The command returns once no file holds anything that was deleted or overwritten in VOLUME, including
     names. VOLUME itself may have been deleted. Nothing readable is destroyed: if a snapshot, version, clone
-    or offline disk still holds such data, the command names it and fails.
+    or offline disk still holds such data, the command names it and fails. Earlier commands can no longer
+    be undone afterward.
     """
     line = ProgressLine("", 0, 0)
 
@@ -33,6 +36,8 @@ def erase(volume: str) -> None:
         line.advance(100 * done_bytes // max(1, total_bytes) - line.items, done_bytes - line.bytes)
 
     with settings().open() as store:
+        if any(view.name == volume for view in (*store.buckets(), *store.file_trees())):
+            discard_after_asking(open_undoable(store, volume), None, yes)
         try:
             try:
                 result = store.erase(volume, progress=show_progress)

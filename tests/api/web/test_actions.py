@@ -57,7 +57,7 @@ def test_restore_says_what_it_replaces_and_keeps_metadata(served, editor, name):
     served.do(bucket.put, "a", b"x" * 77)
     page = editor.get(f"/b/{name}@then/a?restore")
     assert "77 B" in page.text
-    assert page.all("p", id="loss")
+    assert page.all("p", id="undoable")
     assert served.contents(bucket) == {"a": b"x" * 77}
     assert editor.confirm(page).status == 200
     after = served.do(bucket.stat, "a")
@@ -196,3 +196,26 @@ def test_s3_address_is_guessed_only_for_direct_connections(location, headers, or
 def test_s3_address_must_be_an_origin(url):
     with pytest.raises(InvalidRequest):
         normalize_origin(url)
+
+
+@pytest.mark.parametrize("action", ["delete", "restore", "upload"])
+def test_action_is_undoable(served, editor, name, action):
+    bucket = served.bucket(name, {"a": b"old"})
+    served.do(bucket.snapshot, "then")
+    served.do(bucket.put, "a", b"current")
+    if action == "upload":
+        editor.upload(f"/b/{name}/", {"a": b"new"}, replace="on")
+    else:
+        editor.confirm(editor.get(address(name, "a", action, "then" if action == "restore" else "")))
+    [command] = served.do(bucket.undoable_commands)
+    served.do(bucket.undo, command.id)
+    assert served.contents(bucket) == {"a": b"current"}
+
+
+def test_confirmation_says_that_a_deletion_is_final(served, editor, name):
+    bucket = served.bucket(name, {"a": b"old"})
+    promised = editor.get(address(name, "a", "delete"))
+    served.do(bucket.set_undo, False)
+    assert editor.get(address(name, "a", "delete")).all("p", id="loss")
+    editor.confirm(promised)
+    assert served.contents(bucket) == {"a": b"old"}

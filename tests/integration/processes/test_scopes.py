@@ -12,12 +12,15 @@ import pytest
 import trio
 
 import blockstore
+from blockstore.api.internal import run_on_volume
 from blockstore.backup.store_backup import open_with_key
 from blockstore.codec import messages as m
 from blockstore.codec.credential import read_bundle
+from blockstore.codec.undo import ENTRIES, hash_user, undo_entry_key
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.errors import BlockStoreError, PermissionDenied
 from blockstore.ids import MiB, RequestId, SessionId
+from blockstore.undo.command import CommandScope
 from tests.support.command_line import command, mentions  # noqa: F401
 from tests.support.nbd.harness import NbdRejected, RawNbdClient
 from tests.support.processes.raw_client import RawClient, admin_of, context_of
@@ -335,3 +338,35 @@ def test_lagging_node_delays_the_reads_of_a_new_volume(cluster, admin, tmp_path)
             bucket = team.create_bucket(f"lag-{number}")
             bucket.put("big", BIG[: MiB // 4])
             assert bucket.get("big") == BIG[: MiB // 4]
+
+
+def test_editor_undoes_and_discards_only_its_own_commands(cluster, admin, tmp_path, command):  # noqa: F811
+    bucket, path = admin.create_bucket("undo-a"), certify(cluster, tmp_path, "undo", "undo-*", role="edit")
+    bucket.put_many([("mine", b"1"), ("theirs", b"2")])
+    for name, credentials in ("mine", path), ("theirs", cluster.credentials):
+        command("rm", f"undo-a:{name}", "--store", cluster.location, "--credentials", credentials)
+    theirs, mine = bucket.undoable_commands()
+    foreign = hash_user(theirs.user) + bytes.fromhex(theirs.id)
+    entry = undo_entry_key(foreign, b"theirs", 1)
+
+    async def copy_entry(session):
+        with CommandScope("", is_undo=True) as scope:
+            scope.include(session)
+            await session.request(m.ChangeKeys((m.KeyMutation(b"stolen", b"", source=entry),)), None)
+
+    with connect(cluster, path) as editor:
+        own = editor.bucket("undo-a")
+        for op in (
+            m.ListUndo(ENTRIES),
+            m.ListUndo(entry),
+            m.FetchUndo(foreign),
+            m.CloseUndo(((foreign, -1),)),
+        ):
+            assert is_refused(lambda op=op: run_on_volume(own, lambda session: session.request(op, None)))
+        assert is_refused(lambda: run_on_volume(own, copy_entry))
+        assert is_refused(lambda: own.set_undo(False))
+        assert own.undoable_commands() == [mine]
+        assert own.undo().commands == (mine,)
+        assert own.discard_undo() == 0
+    assert bucket.undo().commands == (theirs,)
+    assert bucket.read_many(["mine", "theirs"]) == [b"1", b"2"]

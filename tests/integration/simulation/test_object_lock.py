@@ -31,7 +31,7 @@ NAME_NO_VERSION = """
     CreateVolume SetBucketSetting RecordArchiveCheck SetSchedule NoteBackup NoteBackupLocks NoteBackupRun
     ChangeExpiry RecordExpiryRun Grant
     HoldChanges SkipSequences SnapshotHold SnapshotDelete SnapshotCreate SnapshotClone AppendFragment
-    FlattenVolume ChangeArchive StageSlice AppendStaged SnapshotImport CloseFiles FetchWebhooks
+    FlattenVolume ChangeArchive StageSlice AppendStaged SnapshotImport CloseFiles FetchWebhooks CloseUndo
 """
 """Requests that are sent without a target. `test_guards.py` covers the transaction that ends an archive."""
 

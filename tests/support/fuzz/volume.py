@@ -11,7 +11,7 @@ from unittest.mock import patch
 import msgspec
 
 from blockstore.client.reads.snapshot_index import SnapshotIndex, SnapshotIndexBuilder
-from blockstore.codec import feed, messages
+from blockstore.codec import feed, messages, undo
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.files import control_record, journal_record, long_arrays, recovery_report, run_file
 from blockstore.codec.files.chunk_set import ChunkSet
@@ -237,5 +237,7 @@ VOLUME = {
     "feed-entry": _encoded(feed.decode_feed_entry, feed.FeedEntry),
     "feed-tree-entry": _encoded(feed.decode_tree_entry, feed.TreeEntry),
     "feed-inode": FuzzTarget(decode_numbers, [bytes(range(INODE_NUMBERS_BYTES))]),
+    "undo-header": _encoded(undo.decode_command_header, undo.CommandHeader),
+    "undo-entry": _encoded(undo.decode_undo_entry, undo.UndoEntry),
     "feeds": _encoded(feed.decode_stored_feeds, feed.StoredFeeds),
 }

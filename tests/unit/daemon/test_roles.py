@@ -34,13 +34,14 @@ EVERYBODY = """
     FetchExpiry FetchMirrors FetchRole FetchSite FetchMirrorSettings
     FetchUsage CheckQuota FetchSetting FetchMarks FetchRetention
     Watch AwaitCaches FetchBucketSettings ListArchives ListVersions FindVersions
-    Subscribe Unsubscribe ConfirmFeed RestartFeed ReadFeed ListSubscriptions
+    Subscribe Unsubscribe ConfirmFeed RestartFeed ReadFeed ListSubscriptions FetchUndo ListUndo
 """
 CLIENTS = "FetchAccessKey FetchAdmission FetchAuditTrail FetchDeleteLogging PreviewPolicy ReportUse"
 EDITORS = "CreateVolume FlattenVolume SetBucketSetting"
 EDITORS_AND_NODES = """
     Put Delete WriteMany Restore Grant SnapshotCreate SnapshotClone AppendFragment HoldChanges ChangeKeys
     RetireNames JoinKeys SkipSequences ChangeSetting ChangeVersions StageSlice AppendStaged CloseFiles
+    CloseUndo
 """
 WRITERS = "ChangeArchive RecordArchiveCheck DeleteVolume ChangePolicy SetSchedule NoteBackupRun FetchWebhooks"
 WRITERS_AND_NODES = """
@@ -67,7 +68,7 @@ NODES = """
 RESPONSES = """
     Diagnosis VersionPage ChunkNeeds ErasureProgress ErasurePlan DiskContents FeedPage SubscriptionStates
     Ok Failed Hello Welcome FragmentSpec FragmentAppended FragmentData Fenced FragmentList ScrubProgress
-    SpaceStates RetentionReport ScopeReport FetchedKeys
+    SpaceStates RetentionReport ScopeReport FetchedKeys UndoState
     FragmentComparison FragmentLocation WriteResponse Found LookupManyResponse KeyPage SnapshotRecord
     SnapshotRecords Granted VolumeStatsResponse ChangePage KeyVersions ChunkReports View Volumes
     TransactResponse JoinResponse ControlSnapshot Status Events Credentials Durability Vitals Schedules

@@ -32,7 +32,7 @@ LAYERS = (
     "volume.chunks", "volume.journal", "volume.maintenance", "volume.erasure", "volume.serving", "volume",
     "daemon.setup", "daemon",
     "client",
-    "admin", "devices", "objects", "trees", "feeds", "webhooks", "expiry", "mirroring", "migration",
+    "admin", "devices", "objects", "trees", "undo", "feeds", "webhooks", "expiry", "mirroring", "migration",
     "api.volumes",  # The synchronizer copies between public volumes.
     "sync", "datasets",
     "api",
@@ -64,6 +64,7 @@ FACADES_NAME = {
     "mirroring",
     "objects",
     "trees",
+    "undo",
     "webhooks",
     "client",
     "errors",
@@ -131,7 +132,7 @@ PURE_MODULES = {
     """,
     "volume/journal": """
         audit_outbox checkpoint feeds join marks numeric_fields object_times owner quota roles segments
-        sessions snapshot_notes shortfall state tail takeover tree_log value_cache views writer
+        sessions snapshot_notes shortfall state tail takeover tree_log tree_undo undo value_cache views writer
     """,
     "volume/erasure": "backlogs chunks hidden_data survey",
     "volume/lsm": "*",

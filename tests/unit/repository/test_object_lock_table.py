@@ -16,7 +16,7 @@ TRIED = "\n".join([*(attempt.text for attempt in RELEASED + SINCE_0_4 + SINCE_0_
 # Each entry maps a class or a command group to its members.
 READ_ONLY = {
     "Bucket": "at copy_out diff exists expiry_status facts get list log read_many role rules sharing "
-    "snapshots stat subscriptions usage versioning versions",
+    "snapshots stat subscriptions undoable_commands usage versioning versions",
     "Store": "access_key archives audit_trail backup_schedules block_devices bucket buckets check_disk "
     "check_machine_stop check_mirrors close credentials delete_logging durability events explain file_trees "
     "migrations mirrored_sites mirrors nodes past_events peers plan_disk_removal plan_node role schedules "
@@ -38,7 +38,7 @@ READ_ONLY = {
     "webhook": "list",
 }
 CHANGES_NO_EXISTING_BUCKET = {
-    "Bucket": "create_subscription delete_subscription watch",
+    "Bucket": "create_subscription delete_subscription discard_undo set_undo watch",
     "subscription": "create delete",
     "Store": "attach_archives block_device create_block_device create_file_tree file_tree scrub "
     "snapshot_block_devices snapshot_file_trees subscribe_webhook",
@@ -79,8 +79,8 @@ NEEDS_ADMIN_OR_A_NODE_DIRECTORY = {  # tests/unit/daemon/test_roles.py checks th
     "plan": "apply",
     "webhook": "add remove",
 }
-WRITES_AS_A_TRIED_CLIENT = {"": "import", "backup": "rebuild", "s3": "serve"}
-"""These need another server or an empty store. They write objects as `put` and `backup restore` do."""
+WRITES_AS_A_TRIED_CLIENT = {"": "import undo", "Bucket": "undo", "backup": "rebuild", "s3": "serve"}
+"""These need another server, an empty store or an unversioned past. They write objects as `put` does."""
 
 
 def list_commands(group: click.Group, path: str = ""):

@@ -79,7 +79,7 @@ class MaintenanceHarness:
         )  # fmt: skip
         spans = SimpleNamespace(has_work=False, has_due_spans=False)
         self.maintenance = VolumeMaintenance(
-            context, self.journal, self.last, packer, flattening, spans, None
+            context, self.journal, self.last, packer, flattening, spans, None, None
         )
 
     def is_due(self, seconds_since: float = 0.0) -> bool:

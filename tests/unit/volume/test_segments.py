@@ -66,7 +66,7 @@ def test_sweep_skips_the_logs_of_subscriptions(monkeypatch):
     for position in range(100):
         keys.state.map.insert(log_key(1, position), StoredVersion(1, b""))
     sweep = SegmentSweep(keys.state.segments)
-    assert (sweep.step(keys.state.map), sweep.step(keys.state.map), sweep.finish()) == (True, False, [])
+    assert ([sweep.step(keys.state.map) for _ in range(3)], sweep.finish()) == ([True, True, False], [])
 
 
 def test_copies_share_segments_until_the_last_is_deleted() -> None:
