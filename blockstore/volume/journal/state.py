@@ -454,10 +454,11 @@ class VolumeState:
         """
         if self.object_clock and (source or self.map.state_of(key)[0] is not None):
             version = self._date(key, version, source, is_restore=is_restore)
+        kept: Sequence[tuple[bytes, StoredVersion]] = ()
         if self.undo is not None:
             if key >= FIRST_VISIBLE_KEY:
-                self.undo.keep(
-                    self.map, key, version, self._newest_snapshot, self._add_copy, keeps_content=keeps_content
+                kept = self.undo.keep(
+                    self.map, key, version, self._newest_snapshot, keeps_content=keeps_content
                 )
             elif key.startswith(UNDO_KEYS):  # An undo has used the entry.
                 self._free_versions(self.undo.drop(self.map, key, version.sequence))
@@ -465,7 +466,11 @@ class VolumeState:
         if self.versioning is None or key < FIRST_VISIBLE_KEY:
             if self.feeds is not None and key >= FIRST_VISIBLE_KEY:
                 self.feeds.log_object(self.map, key, version, self.clock, keeps_content=keeps_content)
-            self._free_versions(self.map.put(key, version, self.newest_seen))
+            freed = self.map.put(key, version, self.newest_seen)
+            for entry_key, entry in kept:
+                self._add_copy(entry_key, entry, is_counted=bool(freed))
+                freed = []
+            self._free_versions(freed)
         else:
             setting = setting_for_restore(self.versioning, self.map, key) if is_restore else self.versioning
             self._update(plan_write(setting, self.map, key, version, self.clock), keeps_content=keeps_content)
@@ -662,22 +667,26 @@ class VolumeState:
             if not key.startswith(SEGMENTS):  # The same pass drops the children of a segment.
                 self.segments.on_freed(version)
 
-    def _add_references(self, key: bytes, version: StoredVersion, *, is_new: bool = False) -> None:
+    def _add_references(
+        self, key: bytes, version: StoredVersion, *, is_new: bool = False, is_counted: bool = False
+    ) -> None:
         """Count the chunks or segments that a new version of `key` refers to as used.
 
-        Unless its data `is_new`, another version refers to the same extents.
+        Unless its data `is_new`, another version refers to the same extents. If it `is_counted`, that one has
+        just given up its references.
         """
         self.segments.on_stored(key, version)
         if is_new:
             self.chunks.add_live(version.extents)
         elif version.extents and not is_segmented(version.extents):
-            self.chunks.add_copies(version.extents)
+            if not is_counted:
+                self.chunks.add_copies(version.extents)
             for on_copied in self.copy_watchers:
                 on_copied(key, version.extents)
 
-    def _add_copy(self, key: bytes, version: StoredVersion) -> None:
+    def _add_copy(self, key: bytes, version: StoredVersion, *, is_counted: bool = False) -> None:
         """Refer to an existing value under another key, which a sweep or flattening may have passed."""
-        self._add_references(key, version)
+        self._add_references(key, version, is_counted=is_counted)
         self._count_foreign(version.extents)
 
     def _require_undo(self) -> UndoLog:

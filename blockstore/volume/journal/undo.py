@@ -10,7 +10,7 @@ A large file's data keys are deleted after its name, possibly by another client.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -32,7 +32,7 @@ from blockstore.errors import Corrupt, PreconditionFailed
 from blockstore.volume.lsm.versioned_map import FreedVersions, VersionedMap
 lazy from blockstore.volume.journal.tree_undo import describe_tree_change
 
-AddReferences = Callable[[bytes, StoredVersion], None]
+KeptVersion = tuple[bytes, StoredVersion]
 
 
 class _Pending(msgspec.Struct, frozen=True, array_like=True):
@@ -125,67 +125,64 @@ class UndoLog:
         self._active = _ActiveChange(command, header, renames, set(renames.values()), keys, is_kept)
 
     def keep(
-        self,
-        keys: VersionedMap,
-        key: bytes,
-        new: StoredVersion,
-        newest_snapshot: int,
-        add_references: AddReferences,
-        *,
-        keeps_content: bool,
-    ) -> None:
-        """Log the change of a visible key, which must not have happened yet."""
+        self, keys: VersionedMap, key: bytes, new: StoredVersion, newest_snapshot: int, *, keeps_content: bool
+    ) -> Sequence[KeptVersion]:
+        """Log the change of a visible key, which must not have happened yet.
+
+        The caller must add the references of the returned entries.
+        """
         change = self._active
         if self.totals.watched and key.startswith(b"d"):
             watchers = self.totals.watched.get(int.from_bytes(key[1:9], "big"), ())
-            if watchers and (old := keys.find(key)) is not None:
-                entry = UndoEntry(old.meta, old.sequence, old.sequence <= newest_snapshot)
-                for command in dict.fromkeys(each for each, removed in watchers if old.sequence < removed):
-                    self._insert(
-                        keys, undo_entry_key(command, key, new.sequence), entry, old, new, add_references
-                    )
-            return
+            if not watchers or (old := keys.find(key)) is None:
+                return ()
+            entry = UndoEntry(old.meta, old.sequence, old.sequence <= newest_snapshot)
+            commands = dict.fromkeys(each for each, removed in watchers if old.sequence < removed)
+            return [self._insert(keys, command, key, entry, old, new.sequence) for command in commands]
         if change is None or keeps_content:
-            return
+            return ()
         old, source, command = keys.find(key), change.renames.get(key, b""), change.command.command
         left, is_name, n_bytes, data = new, True, 0 if old is None else old.size, 0
         if change.command.is_tree:
             if old is None or key in change.sources:  # A renamed file is not destroyed.
-                return
+                return ()
             if (described := describe_tree_change(keys, key, old, new, change.keys)) is None:
-                return
+                return ()
             (left, is_name, n_bytes, data), source = described, b""
         elif old is None and not source:
-            return
+            return ()
         change.has_entries = True
         if not change.is_kept:
-            return
+            return ()
         if old is None:
             old = StoredVersion(0, None)
+        elif new.meta is None:
+            change.n_deleted += is_name
         else:
-            change.n_deleted += is_name and new.meta is None
-            change.n_replaced += is_name and new.meta is not None
-            change.n_bytes += n_bytes
+            change.n_replaced += is_name
+        change.n_bytes += n_bytes
         if data:
             self.totals.watched.setdefault(data, []).append((command, new.sequence))
         content = None if left.meta is None else KeyContent(left.meta, left.size, left.crc)
         entry = UndoEntry(old.meta, old.sequence, old.sequence <= newest_snapshot, content, source)
-        self._insert(keys, undo_entry_key(command, key, new.sequence), entry, old, new, add_references)
+        return (self._insert(keys, command, key, entry, old, new.sequence),)
 
     def _insert(
         self,
         keys: VersionedMap,
+        command: bytes,
         key: bytes,
         entry: UndoEntry,
         old: StoredVersion,
-        new: StoredVersion,
-        add_references: AddReferences,
-    ) -> None:
-        version = StoredVersion(new.sequence, encode_undo(entry), old.size, old.crc, old.extents)
-        add_references(key, version)
-        keys.insert_uncounted(key, version)
+        sequence: int,
+    ) -> KeptVersion:
+        entry_key = undo_entry_key(command, key, sequence)
+        version = StoredVersion(sequence, encode_undo(entry), old.size, old.crc, old.extents)
+        keys.insert_uncounted(entry_key, version)
         self.totals.n_bytes += old.size
-        self.totals.shared_bytes += entry.is_shared * old.size
+        if entry.is_shared:
+            self.totals.shared_bytes += old.size
+        return entry_key, version
 
     def finish(self, keys: VersionedMap, sequence: int) -> None:
         """Update the header if the record has destroyed something."""

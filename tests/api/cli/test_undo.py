@@ -291,7 +291,7 @@ def test_erase_asks_before_it_discards(store, command, tmp_path):
     command("rm", f"b:{marker}")
     with store() as opened, pytest.raises(blockstore.ErasureIncomplete) as caught:
         opened.erase("b")
-    assert [each.kind for each in caught.value.result.obstacles] == ["undoable"]
+    assert [each.kind for each in caught.value.result.obstacles] == ["undo"]
     assert mentions(command("erase", "b", code=64).err, "1 command", "--yes")
     command("erase", "b", "--yes")
     assert not find_marker(tmp_path / "store", marker)
