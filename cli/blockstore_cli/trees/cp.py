@@ -153,7 +153,8 @@ def cp(
             tree_path = parse_tree_path(target)
             tree, volume = open_tree(store, tree_path), tree_path.tree
             plan.add_to_tree(tree, sources, tree_path, filters)
-            stack.enter_context(undo.cover(tree))
+            if replace or delete or not all(map(os.path.isdir, sources)):  # Otherwise it only adds.
+                stack.enter_context(undo.cover(tree))
         else:
             tree_paths = open_sources(store, sources, mounted_sources) or [
                 parse_tree_path(source) for source in sources

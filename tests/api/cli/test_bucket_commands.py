@@ -10,6 +10,7 @@ import shlex
 import sys
 from datetime import datetime, timedelta
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 
@@ -92,7 +93,7 @@ def test_recursive_rm_needs_confirmation(command: CommandRunner) -> None:
     command("rm", "r1:", code=64)
     command("rm", "-r", "r1:d", code=64)
     assert command("ls", "-r", "r1").out.split() == ["a", "d/1", "d/2"]
-    assert command("rm", "-r", "r1:d", "--yes", "--json").json() == {"deleted": 2}
+    assert command("rm", "-r", "r1:d", "--yes", "--json").json() == {"deleted": 2, "undoable": ANY}
     command("rm", "-r", "r1:d", "--yes", code=66)
     assert command("ls", "-r", "r1").out.split() == ["a"]
 

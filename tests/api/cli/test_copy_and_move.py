@@ -7,6 +7,7 @@ import random
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 import trio
@@ -111,10 +112,15 @@ def test_cp_and_mv_report_their_results(
     assert (output["name"], output["size"], output["metadata"]) == ("e/x", 5, {"k": "v"})
     assert mentions(command("cp", "b:d/x", tmp_path / "file").out, f"{tmp_path}/file", "5 B")
     assert mentions(command("mv", "c:x", "c:y").out, "c:x", "c:y")
-    assert command("mv", "c:y", "b:", "--json").json() == {"bucket": "b", "name": "y", "objects": 1}
+    assert command("mv", "c:y", "b:", "--json").json() == {
+        "bucket": "b",
+        "name": "y",
+        "objects": 1,
+        "undoable": ANY,
+    }
     assert mentions(command("mv", "c:e/x", "b:z/").out, "c:e/x", "b:z/x")
     assert mentions(command("mv", "-r", "b:d", "c:new").out, "1", "c:new")
-    assert command("mv", "-r", "b:", "c:", "--json").json() == {"objects": 2}
+    assert command("mv", "-r", "b:", "c:", "--json").json() == {"objects": 2, "undoable": ANY}
     assert command("ls", "-r", "c").out.split() == ["new/x", "y", "z/x"]
 
 
@@ -372,7 +378,7 @@ def test_recursive_mv_includes_concurrent_overwrite(command, store, bucket, monk
 
     monkeypatch.setattr(object_groups, "put_copies", put_and_overwrite)
     bucket.put_many({"d/x": b"old", "d/y": b"other"})
-    assert command("mv", "-r", "b:d", "c:", "--json").json() == {"objects": 2}
+    assert command("mv", "-r", "b:d", "c:", "--json").json() == {"objects": 2, "undoable": ANY}
     assert contents(bucket) == {}
     assert contents(store.bucket("c")) == {"x": b"newer", "y": b"other"}
 
@@ -393,7 +399,7 @@ def test_mv_continues_past_concurrent_delete(
     for target in ("b:e", "c:"):
         for name in ("d/1", "d/gone", "d/longer"):
             bucket.put(name, b"x")
-        assert command("mv", "-r", "b:d", target, "--json").json() == {"objects": 2}
+        assert command("mv", "-r", "b:d", target, "--json").json() == {"objects": 2, "undoable": ANY}
     assert list(contents(bucket)) == ["e/1", "e/longer"]
     assert list(contents(store.bucket("c"))) == ["1", "longer"]
 

@@ -18,8 +18,8 @@ def test_image_is_refused_before_the_device_is_touched(command, store, tmp_path,
     device = store.create_block_device(name, 4_096)
     device.write(0, b"disk")
     path.write_bytes(data)
-    with path.open() as stdin:
-        monkeypatch.setattr(sys, "stdin", stdin)
+    with path.open() as stdin, monkeypatch.context() as patched:
+        patched.setattr(sys, "stdin", stdin)
         for source in ("-", path):
             assert "qemu-img convert" in command("block", "write", name, source, code=64).err
     device.write(4, b"!")

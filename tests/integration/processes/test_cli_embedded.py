@@ -8,6 +8,7 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 
@@ -50,12 +51,17 @@ def test_objects_are_moved_within_a_bucket_and_to_another(command: CommandRunner
     for name in ("a", "d/1", "d/2"):
         command("put", __file__, f"m1:{name}", "--meta", "camera=old")
     command("mv", "m1:a", "m1:b")
-    assert command("mv", "m1:b", "m2:", "--json").json() == {"bucket": "m2", "name": "b", "objects": 1}
+    assert command("mv", "m1:b", "m2:", "--json").json() == {
+        "bucket": "m2",
+        "name": "b",
+        "objects": 1,
+        "undoable": ANY,
+    }
     assert command("stat", "m2:b", "--json").json()["metadata"] == {"camera": "old"}
     assert " -r" in command("mv", "m1:d", "m2:e", code=66).err
     assert "itself" in command("mv", "m1:d/1", "m1:d/", code=64).err
     assert "overlap" in command("mv", "-r", "m1:d", "m1:d/x", code=64).err
-    assert command("mv", "-r", "m1:d", "m2:e", "--json").json() == {"objects": 2}
+    assert command("mv", "-r", "m1:d", "m2:e", "--json").json() == {"objects": 2, "undoable": ANY}
     assert command("ls", "-r", "m1").out == ""
     assert command("ls", "-r", "m2").out.split() == ["b", "e/1", "e/2"]
     command("mv", "m1:a", "m1:b", code=66)

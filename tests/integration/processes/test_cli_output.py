@@ -7,6 +7,7 @@ import random
 import sys
 import time
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 
@@ -187,7 +188,7 @@ def test_cat_and_rm_accept_several_objects(command: CommandRunner, file: Path) -
         command("put", file, f"a5:{name}")
     assert mentions(command("rm", "-r", "a5:d", "a5b:", "--yes").out, "3")
     assert command("ls", "-r", "a5").out.split() == ["d", "dx"]
-    assert command("rm", "a5:d", "a5:dx", "--json").json() == {"deleted": 2}
+    assert command("rm", "a5:d", "a5:dx", "--json").json() == {"deleted": 2, "undoable": ANY}
 
 
 def test_buckets_are_listed_with_policy_and_parent(command: CommandRunner, file: Path) -> None:
