@@ -62,6 +62,7 @@ from blockstore.daemon.disks.disk_set import DiskSet, is_gone, why_not_disk
 from blockstore.daemon.disks.write_check import WriteCheck
 from blockstore.daemon.embedded_logging import describe_disk_event
 from blockstore.daemon.generations import NodeGenerations
+from blockstore.daemon.load_history import LoadHistory
 from blockstore.daemon.metrics_endpoint import MetricsEndpoint
 from blockstore.daemon.peer_refresh import PeerRefresher
 from blockstore.daemon.port_probe import answer_probe, probe_data_ports
@@ -523,6 +524,9 @@ class StorageNode:
             call = admitted
         if call.peer.address:
             self._uses.note_call(call.peer, call.message)
+        self._load.countdown -= 1
+        if not self._load.countdown:
+            call = self._load.measure(call)
         if _decides_chunk_ends(call.message) and not self.control.may_report_chunk_ends:
             call.fail(Busy("this node is still starting"))
             return
@@ -550,6 +554,10 @@ class StorageNode:
             call.fail(unsupported_request(type(call.message).__name__))
 
     @cached_property
+    def _load(self) -> LoadHistory:
+        return LoadHistory(self.backend.clock)
+
+    @cached_property
     def _uses(self) -> UseRecorder:
         return UseRecorder(self.control, self.backend.clock, self._nursery)
 
@@ -566,7 +574,8 @@ class StorageNode:
     def _report_vitals(self, call: IncomingCall, message: FetchVitals) -> None:
         def respond(hung_disk: str) -> None:
             vitals = build_vitals(self.node_file, self.backend, self.disk_set, self.metrics_address)
-            call.respond(replace(vitals, hung_disk=hung_disk))
+            load = self._load.report() if message.with_load else ()
+            call.respond(replace(vitals, hung_disk=hung_disk, load=load))
 
         if call.peer.role == "join":  # A joining node needs only the node ID.
             call.respond(Vitals(self.node_file.node, "", 0.0, "", "", "", 0, ()))

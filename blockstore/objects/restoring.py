@@ -11,7 +11,7 @@ A restore of missing objects creates each name on condition that it is absent, a
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from itertools import compress
 from typing import NamedTuple
 
@@ -30,16 +30,16 @@ from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import (
     ABSENT,
-    ChangeKeys,
     Entry,
     KeyMutation,
     Restore,
     SnapshotRecord,
 )
 from blockstore.config import RESTORE_KEY_BYTES_MAX, RESTORE_KEYS_MAX
-from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed
+from blockstore.errors import InvalidRequest, NotFound
 from blockstore.models.bucket import describe_object, info_of, is_missing_object, key_of, name_of, prefix_key
 from blockstore.models.object_history import Change, MissingRestoreResult, Restored, change_between, change_of
+from blockstore.objects.conditional_changes import ConditionalChange, apply_each
 from blockstore.objects.reading import KeyPageCursor
 
 OnChanges = Callable[[Sequence[Change]], None]
@@ -152,18 +152,13 @@ async def restore_missing(
 async def _add_absent(
     session: VolumeSession, steps: Sequence[_Step], snapshot: SnapshotRecord, timeout: TimeLimit
 ) -> set[str]:
-    """Apply the steps whose targets are absent, and return the other names, which are found by bisection."""
-    mutations = tuple(
-        KeyMutation(step.target, expected=ABSENT, source=step.key, at=snapshot.sequence) for step in steps
-    )
-    with suppress(PreconditionFailed):
-        await session.request(ChangeKeys(mutations), timeout)
-        return set()
-    if len(steps) == 1:
-        return {steps[0].change.name}
-    middle = len(steps) // 2
-    taken = await _add_absent(session, steps[:middle], snapshot, timeout)
-    return taken | await _add_absent(session, steps[middle:], snapshot, timeout)
+    """Apply the steps whose targets are absent, and return the other names."""
+    changes = [
+        ConditionalChange(KeyMutation(step.target, expected=ABSENT, source=step.key, at=snapshot.sequence))
+        for step in steps
+    ]
+    sequences = await apply_each(session, changes, timeout)
+    return {step.change.name for step, sequence in zip(steps, sequences, strict=True) if not sequence}
 
 
 async def _is_needed(

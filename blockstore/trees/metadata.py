@@ -135,12 +135,11 @@ async def _fetch_all_entries(
 
 
 async def fetch_directory_page(
-    tree: TreeContext, path: str, name_prefix: bytes, start: bytes, limit: int, timeout: TimeLimit
+    tree: TreeContext, path: str, start: bytes, limit: int, timeout: TimeLimit
 ) -> tuple[list[TreeEntry], bytes]:
     """Return up to `limit` entries from the name `start` on, and the start of the next page or b""."""
     prefix = directory_prefix((await _fetch_directory(tree, path, timeout)).ino)
-    first = prefix + max(start, name_prefix)
-    request = ListKeys(prefix=prefix + name_prefix, limit=limit, at=tree.at, start=first)
+    request = ListKeys(prefix=prefix, limit=limit, at=tree.at, start=prefix + start)
     page = await tree.session.fetch_page(request, timeout)
     entries = await _fetch_entries(tree, path, prefix, page.entries, timeout)
     return entries, page.next[len(prefix) :] if page.more else b""

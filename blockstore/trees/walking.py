@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import groupby
 from typing import NamedTuple, Self
@@ -324,3 +324,44 @@ async def _fetch_link_targets(
             for key, result, value in zip(keys, results, values, strict=True) if result is not None
         }  # fmt: skip
     return {}
+
+
+async def walk_in_order(
+    tree: TreeContext, path: str, after: Sequence[bytes], timeout: TimeLimit
+) -> AsyncGenerator[tuple[str, TreeEntry | None]]:
+    """Yield the relative path and entry of everything below a directory, depth first and by name.
+
+    The walk resumes behind the path whose segments are `after`. A directory that has left its path is yielded
+    again, without an entry. Permissions are not checked.
+    """
+    walker, root = TreeWalker(reveals_deferred_files=True), await resolve_directory(tree, path, timeout)
+    n_skipped = len(root.path.rstrip("/")) + 1
+
+    async def enter(directory: WalkedDirectory, resumed: Sequence[bytes]) -> DirectoryPage | None:
+        if not resumed:
+            return await walker.fetch_page(tree, directory, timeout)
+        prefix = directory_prefix(directory.inode.ino)
+        rest = ListKeys(prefix, limit=PAGE_KEYS_MAX, at=tree.at, start=prefix + resumed[0])
+        return DirectoryPage(directory, [], rest)
+
+    def push(directory: WalkedDirectory, page: DirectoryPage | None, resumed: Sequence[bytes]) -> None:
+        stack.append((directory, page, iter(page.entries if page else ()), resumed))
+
+    stack: list[tuple[WalkedDirectory, DirectoryPage | None, Iterator[WalkedEntry], Sequence[bytes]]] = []
+    push(root, await enter(root, after), after)
+    while stack:
+        directory, page, entries, resumed = stack[-1]
+        if (entry := next(entries, None)) is None:
+            stack.pop()
+            if page is None:
+                yield directory.path[n_skipped:], None
+            elif page.rest is not None:
+                push(directory, await walker.fetch_next_page(tree, page, timeout), resumed)
+            continue
+        is_passed = bool(resumed) and entry.name == resumed[0]
+        if not is_passed:
+            described = TreeEntry(directory.path, os.fsdecode(entry.name), entry.inode, entry.key)
+            yield described.path[n_skipped:], described
+        if entry.inode.is_directory:
+            child, inner = directory.enter(entry), resumed[1:] if is_passed else ()
+            push(child, await enter(child, inner), inner)

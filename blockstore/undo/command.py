@@ -63,9 +63,12 @@ class CommandScope:
             self.include(session)
         return terms
 
-    def include(self, session: OwnerSession) -> None:
-        """Tag the requests to a volume without asking it. All nodes must support undo."""
-        token = session.cluster.rng.randbytes(TOKEN_BYTES)
+    def include(self, session: OwnerSession, token: bytes = b"") -> None:
+        """Tag the requests to a volume without asking it. All nodes must support undo.
+
+        Scopes of one user that pass the same token form one command.
+        """
+        token = token or session.cluster.rng.randbytes(TOKEN_BYTES)
         self._tags.setdefault(session.volume, CommandTag(token, self._text, self._is_undo))
 
     async def fetch_outcome(self, session: OwnerSession, timeout: TimeLimit) -> UndoableCommand | None:

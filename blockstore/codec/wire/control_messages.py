@@ -529,6 +529,7 @@ class Status(WireStruct, frozen=True, tag=73):
         limits: The limits on groups of volumes, with their usage.
         backup_outcomes: The outcome of the last backup run to each repository. Below feature level 9, only
             scheduled runs are recorded.
+        unreadable: The IDs of the volumes with data that cannot be read now. Empty below feature level 9.
     """
 
     cluster: str
@@ -554,6 +555,7 @@ class Status(WireStruct, frozen=True, tag=73):
     space: tuple[DiskUsage, ...] = ()
     limits: tuple[LimitView, ...] = ()
     backup_outcomes: tuple[BackupOutcome, ...] = ()
+    unreadable: tuple[VolumeId, ...] = ()
 
 
 class FetchStatus(Request[Status], frozen=True, tag=72):

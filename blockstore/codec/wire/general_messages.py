@@ -109,6 +109,16 @@ class ProbeNode(Request[Diagnosis], frozen=True, tag=270):
     """A peer's check whether the node can serve, from feature level 6. The payload is padding."""
 
 
+class LoadMinute(WireStruct, frozen=True):
+    """An estimate of the requests for data that a node has served to clients in one minute."""
+
+    minute: int  # The Unix time divided by 60.
+    n_requests: int
+    received_bytes: int
+    sent_bytes: int
+    seconds: float  # The sum of the requests' durations.
+
+
 class Vitals(WireStruct, frozen=True, tag=133):
     node: NodeId
     release: str
@@ -129,6 +139,8 @@ class Vitals(WireStruct, frozen=True, tag=133):
     """Whether each disk is `encrypted`, `partial`, `unencrypted` or `unknown`. Empty below level 5."""
     hung_disk: str = ""
     """A directory in which the requested test write hangs. Empty from nodes below level 6."""
+    load: tuple[LoadMinute, ...] = ()
+    """The minutes of the last hour that had requests, if asked for. Empty from nodes below level 9."""
 
 
 @public("blockstore")
@@ -170,3 +182,4 @@ class FetchVitals(Request[Vitals], frozen=True, tag=132):
     """A request for information about the receiving node itself."""
 
     checks_disks: bool = False  # Write to each disk first. Nodes below level 6 ignore this.
+    with_load: bool = False

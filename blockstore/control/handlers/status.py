@@ -82,7 +82,7 @@ def build_status(context: CallContext, probe: VoterProbe | None = None) -> Statu
         mirrors=mirror_records.list_mirrors(views, VolumeId(0), observed.wall).mirrors,
         rebalancing=health.rebalancing, machines=tuple(machines), machine_margins=health.machine_margins,
         limits=list_limits(views, space_reports(observed)),
-        backup_outcomes=list_backup_outcomes(views, observed.wall),
+        backup_outcomes=list_backup_outcomes(views, observed.wall), unreadable=safety.unreadable(),
     )  # fmt: skip
 
 

@@ -264,13 +264,20 @@ class DataSafety:
 
     def lost(self) -> tuple[VolumeId, ...]:
         """Return the volumes with chunks that cannot be rebuilt even if all silent nodes return."""
-        if not any(tolerance.is_lost for tolerance, _ in self._groups):
+        return self._volumes_with_clones_where(lambda tolerance: tolerance.is_lost)
+
+    def unreadable(self) -> tuple[VolumeId, ...]:
+        """Return the volumes with chunks that cannot be read now."""
+        return self._volumes_with_clones_where(lambda tolerance: min(tolerance.nodes, tolerance.disks) < 0)
+
+    def _volumes_with_clones_where(self, condition: Callable[[FaultTolerance], bool]) -> tuple[VolumeId, ...]:
+        if not any(condition(tolerance) for tolerance, _ in self._groups):
             return ()
         volumes = (volume.volume for volume in self._views.volumes())
         return tuple(
             volume_id
             for volume_id in volumes
-            if (tolerance := self.tolerance_of_volume(volume_id)) is not None and tolerance.is_lost
+            if (tolerance := self.tolerance_of_volume(volume_id)) is not None and condition(tolerance)
         )
 
     def volumes_needing(self, node: NodeId) -> tuple[VolumeId, ...]:

@@ -97,6 +97,7 @@ class FailureMargins(msgspec.Struct, frozen=True):
     lost: str  # names of the volumes with permanently lost data, or ""
     machines: MachineMargins | None = None
     has_machine_groups: bool = False  # the summary then counts machines
+    unreadable: str = ""  # names of the volumes with data that cannot be read now
 
     @classmethod
     def of(cls, views: Views, observed: ClusterObservation, safety: DataSafety) -> FailureMargins:
@@ -117,7 +118,8 @@ class FailureMargins(msgspec.Struct, frozen=True):
         if observed.blocked_ports() or observed.unfit(views):
             served = min(served, 0)
         machines = assess_machines(views, observed, safety)
-        return cls(unit, kept, served, tolerance.is_whole, unknown, lost, machines, has_machine_groups(views))
+        has_groups, unreadable = has_machine_groups(views), format_volume_names(views, safety.unreadable())
+        return cls(unit, kept, served, tolerance.is_whole, unknown, lost, machines, has_groups, unreadable)
 
     def describe_margin(self) -> str:
         """Return a sentence that says how many more failures the data survives."""
@@ -203,7 +205,10 @@ def _describe_data(
         rest = "" if out or blocks_reads else "The rest is readable."
         return _paragraph(f"Some data in {outlook.lost} is lost.", rest, outage)
     if margin < 0:
-        return _paragraph("Some data cannot be read until the missing nodes or disks are back.", outage)
+        where = outlook.unreadable and f" in {outlook.unreadable}"
+        return _paragraph(
+            f"Some data{where} cannot be read until the missing nodes or disks are back.", outage
+        )
     if outlook.lost:  # The owner has not confirmed which of its chunks the damage affects.
         damage = f"Some data in {outlook.lost} may be lost, because a disk with its last copy is damaged."
         return _paragraph(damage, outage)

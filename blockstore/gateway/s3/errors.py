@@ -43,6 +43,14 @@ DOMAIN_HINT: Final = (
     "Configure the client for path-style addressing, or start the gateway with --domain."
 )
 
+EXPIRED: Final = "Request has expired"
+
+_LINK_SENTENCES: Final = {
+    400: "This link is incomplete. Check that all of it was copied.",
+    403: "This link is not valid. It was changed, or its access key was revoked or lacks the permission.",
+    404: "The file behind this link no longer exists.",
+}
+
 _MISSING: Final = {"bucket": "NoSuchBucket", "upload": "NoSuchUpload", "version": "NoSuchVersion"}
 _OF_KINDS: Final = (
     (errors.PreconditionFailed, "PreconditionFailed"),
@@ -91,6 +99,13 @@ def withhold_details(error: S3Error) -> None:
     """Replace the message of a translated store error if it may contain figures or names of other objects."""
     if error.code in _GENERIC_MESSAGES:
         error.args = (_GENERIC_MESSAGES[error.code],)
+
+
+def explain_broken_link(error: S3Error) -> str:
+    """Return what a person who has opened a presigned URL needs to know about an error."""
+    if str(error) == EXPIRED:
+        return "This link has expired. Ask its sender for a new one."
+    return _LINK_SENTENCES.get(error.status, str(error))
 
 
 def not_implemented(feature: str) -> S3Error:

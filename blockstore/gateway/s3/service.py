@@ -43,7 +43,7 @@ from blockstore.gateway.s3.encryption import (
     get_encryption,
     put_encryption,
 )
-from blockstore.gateway.s3.errors import S3Error, s3_error_of, withhold_details
+from blockstore.gateway.s3.errors import S3Error, explain_broken_link, s3_error_of, withhold_details
 from blockstore.gateway.s3.local_endpoints import (
     LocalEndpoints,
     add_domain_hint,
@@ -63,7 +63,7 @@ from blockstore.gateway.s3.versions.headers import fetch_marker_headers, marker_
 from blockstore.gateway.s3.versions.listing import list_versions
 from blockstore.gateway.s3.xml_documents import error_document
 from blockstore.models.bucket import is_missing_object
-from blockstore.runtime.http.messages import HttpRequest, HttpResponse
+from blockstore.runtime.http.messages import HttpRequest, HttpResponse, is_navigation, text_response
 
 log = logging.getLogger("blockstore.s3")
 
@@ -240,7 +240,11 @@ class S3Service:
             )
             if isinstance(raised, BlockStoreError) and call is not None and _uses_prefixes(call):
                 withhold_details(error)
-            response = error_document(error)
+            is_link = request.method == "GET" and "x-amz-algorithm=" in request.query.lower()
+            if is_link and error.status >= 400 and is_navigation(request):
+                response = text_response(error.status, explain_broken_link(error))
+            else:
+                response = error_document(error)
         describe_response(record, response)
         response.headers.update(cors_headers)
         response.headers["x-amz-request-id"] = request_id

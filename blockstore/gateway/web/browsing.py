@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from blockstore.client.history import choose_snapshot
@@ -16,6 +19,7 @@ from blockstore.client.versions import (
 )
 from blockstore.codec.messages import Entry, KeyPage, ListKeys, ListVersions, SnapshotRecord
 from blockstore.codec.versions import is_head, object_key
+from blockstore.errors import NotFound
 from blockstore.gateway.objects.buckets import OpenBucket
 from blockstore.gateway.objects.reading import (
     FULL_RANGE,
@@ -24,11 +28,11 @@ from blockstore.gateway.objects.reading import (
     VersionIsMarker,
     parse_range,
     read_object,
-    stat_object,
 )
 from blockstore.gateway.web import media
 from blockstore.gateway.web.file_page import TEXT_BYTES_MAX, FileDetails
-from blockstore.gateway.web.folder_page import DeletedFile, FolderListing
+from blockstore.gateway.web.folder_page import DeletedFile, FolderListing, FormerFolder
+from blockstore.gateway.web.previews import build_preview
 from blockstore.gateway.web.security import FILE_POLICY
 from blockstore.gateway.web.urls import WebPath
 from blockstore.gateway.web.viewer import Viewer
@@ -36,10 +40,17 @@ from blockstore.models.bucket import CommonPrefix, ObjectInfo, name_of, prefix_k
 from blockstore.models.s3_metadata import CONTENT_TYPE
 from blockstore.objects.versions.reading import object_info_of, ref_of
 from blockstore.runtime.http.messages import HttpRequest, HttpResponse
+from blockstore.sync.local_names import fold_name
 
 PAGE_NAMES = 200
 """The number of names on one page, about 80 KB of HTML."""
 
+SEARCHED_NAMES_MAX = 100_000
+"""The number of names that one page of a search examines."""
+SEARCH_PAGE_NAMES = 1_000
+
+EXAMINED_SNAPSHOTS_MAX = 200
+FORMER_SNAPSHOTS_MAX: Final = 6
 SIDEBAR_VERSIONS: Final = 10
 
 REQUESTS_PER_PAGE_MAX: Final = 20
@@ -55,7 +66,7 @@ async def fetch_folder(
     *,
     with_deleted: bool = False,
 ) -> FolderListing:
-    """Return the page of a folder that begins at `start`, limited to names that start with `find`.
+    """Return the page of a folder that begins at `start`, or of the names below it that contain `find`.
 
     Only the viewer's prefixes are listed. The folders above them are derived from the key, so that they
     reveal nothing about the bucket. Every page costs the same, regardless of its position. A missing bucket
@@ -65,32 +76,62 @@ async def fetch_folder(
     is_versioned = web_path.is_writable and await fetch_versioning(bucket.session, None) is not None
     with_deleted = with_deleted and is_versioned
     at, entries, rest = _sequence(web_path, snapshots), list[Entry | CommonPrefix](), start
-    pending = deque(_listed_prefixes(viewer, web_path, find, start))
-    n_requests = 0
-    while pending and len(entries) < PAGE_NAMES and n_requests < REQUESTS_PER_PAGE_MAX:
+    pending = deque(_listed_prefixes(viewer, web_path, start, is_recursive=bool(find)))
+    n_requests, wanted, marker = 0, fold_name(find), web_path.name.encode()
+    n_requests_max = SEARCHED_NAMES_MAX // SEARCH_PAGE_NAMES if find else REQUESTS_PER_PAGE_MAX
+    while pending and len(entries) < PAGE_NAMES and n_requests < n_requests_max:
         prefix, is_subfolder = pending[0]
         if is_subfolder:
             entries.append(CommonPrefix(name_of(prefix)))
         else:
-            limit, n_requests = PAGE_NAMES - len(entries), n_requests + 1
-            request = ListKeys(prefix, delimiter=b"/", limit=limit, at=at, start=max(rest, prefix))
+            n_missing, n_requests = PAGE_NAMES - len(entries), n_requests + 1
+            limit, delimiter = (SEARCH_PAGE_NAMES, b"") if find else (n_missing, b"/")
+            request = ListKeys(prefix, delimiter=delimiter, limit=limit, at=at, start=max(rest, prefix))
             page = await (
                 _fetch_heads(bucket, request) if with_deleted else bucket.session.fetch_page(request, None)
             )
-            entries += page.entries
-            if page.more:
-                rest = page.next
+            found = [
+                entry
+                for entry in page.entries
+                if not find or wanted in fold_name(name_of(object_key(entry.key)[len(marker) :]))
+            ]
+            entries += found[:n_missing]
+            if len(found) > n_missing or page.more:
+                rest = object_key(found[n_missing].key) if len(found) > n_missing else page.next
                 continue
         pending.popleft()
     rest = max(rest, pending[0][0]) if pending else b""
     # S3 clients mark a folder with an empty object that has the folder's name.
-    marker = web_path.name.encode()
     listed = [
         entry if isinstance(entry, CommonPrefix) else _listed(entry)
         for entry in entries
         if isinstance(entry, CommonPrefix) or object_key(entry.key) != marker or entry.size
     ]
-    return FolderListing(web_path, find, not start, listed, rest, snapshots, is_versioned, with_deleted)
+    folder = FolderListing(web_path, find, not start, listed, rest, snapshots, is_versioned, with_deleted)
+    if entries or rest or find or start or not viewer.covers(web_path.bucket, web_path.name):
+        return folder
+    return replace(folder, former=await find_former(snapshots, partial(_has_names, bucket, marker)))
+
+
+async def find_former(
+    snapshots: Sequence[SnapshotRecord], has_folder: Callable[[SnapshotRecord], Awaitable[bool]]
+) -> FormerFolder:
+    """Find the newest snapshots that have a folder."""
+    found: list[SnapshotRecord] = []
+    for n_examined, snapshot in enumerate(reversed(snapshots)):
+        if len(found) == FORMER_SNAPSHOTS_MAX or n_examined == EXAMINED_SNAPSHOTS_MAX:
+            return FormerFolder(found, len(snapshots) - n_examined)
+        with suppress(NotFound):  # The snapshot was deleted meanwhile.
+            found += [snapshot] * await has_folder(snapshot)
+    return FormerFolder(found, 0)
+
+
+async def _has_names(bucket: OpenBucket, prefix: bytes, snapshot: SnapshotRecord) -> bool:
+    page = KeyPage((), more=True, at=0, next=prefix)
+    while page.more and not page.entries:
+        request = ListKeys(prefix, limit=1, at=snapshot.sequence, start=page.next)
+        page = await bucket.session.fetch_page(request, None)
+    return bool(page.entries)
 
 
 async def _fetch_heads(bucket: OpenBucket, request: ListKeys) -> KeyPage:
@@ -102,21 +143,17 @@ async def _fetch_heads(bucket: OpenBucket, request: ListKeys) -> KeyPage:
     return KeyPage(tuple(entry for entry in entries if is_head(entry.key)), more=bool(rest), at=0, next=rest)
 
 
-def _listed_prefixes(viewer: Viewer, web_path: WebPath, find: str, start: bytes) -> list[tuple[bytes, bool]]:
+def _listed_prefixes(
+    viewer: Viewer, web_path: WebPath, start: bytes, *, is_recursive: bool
+) -> list[tuple[bytes, bool]]:
     """Return the viewer's prefixes in a folder from `start` on, and whether each stands for a subfolder."""
-    searched = web_path.name + find
+    searched = web_path.name
     prefixes: dict[bytes, bool] = {}
     for prefix in viewer.visible_prefixes(web_path.bucket, searched):
-        head, slash, _ = prefix[len(searched) :].partition("/")
+        rest = prefix[len(searched) :]
+        head, slash, _ = (rest, "", "") if is_recursive else rest.partition("/")
         prefixes[prefix_key(searched + head + slash)] = bool(slash)
     return [pair for pair in prefixes.items() if start < pair[0] or start.startswith(pair[0])]
-
-
-async def fetch_info(bucket: OpenBucket, web_path: WebPath) -> ObjectInfo:
-    """Return a file's size, time and metadata, or raise NotFound."""
-    return object_info_of(
-        (await stat_object(bucket, web_path.name, await _fetch_sequence(bucket, web_path))).entry
-    )
 
 
 async def fetch_file(bucket: OpenBucket, web_path: WebPath) -> FileDetails:
@@ -125,11 +162,12 @@ async def fetch_file(bucket: OpenBucket, web_path: WebPath) -> FileDetails:
     download = await _read_file(bucket, web_path, at, ObjectRange(0, TEXT_BYTES_MAX))
     info = object_info_of(download.entry)
     media_type = media.type_of(web_path.name, info.metadata.get(CONTENT_TYPE, ""))
-    text = None
+    preview = None
     if media.media_kind_of(media_type) == "other":
-        text = media.as_text(await download.read(), is_whole=info.size <= TEXT_BYTES_MAX)
+        is_whole = info.size <= TEXT_BYTES_MAX
+        preview = build_preview(web_path.name, media_type, await download.read(), is_whole=is_whole)
     versions = await bucket.fetch_log(web_path.name, SIDEBAR_VERSIONS)
-    return FileDetails(web_path, info, media_type, text, versions)
+    return FileDetails(web_path, info, media_type, preview, versions)
 
 
 async def _read_file(

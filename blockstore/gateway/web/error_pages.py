@@ -39,7 +39,13 @@ class ErrorPage:
 
     def page(self) -> WebPage:
         """Return the `WebPage` that displays this error."""
-        return WebPage(self.title, "error.html", {"failure": self})
+        context = {
+            "status": self.status,
+            "what": self.what,
+            "next_step": self.next_step,
+            "web_path": self.way_back,
+        }
+        return WebPage(self.title, "error.html", context, self.status)
 
 
 RouteResult = HttpResponse | WebPage | ErrorPage
@@ -57,6 +63,13 @@ PAGE_NOT_FOUND: Final = ErrorPage(
     "Page not found",
     "There is no page at this address.",
     "Check the address, or start from the home page.",
+)
+
+FOREIGN_RESULT: Final = ErrorPage(
+    403,
+    "This page is no longer valid",
+    "It belongs to another access key, to a bucket that was deleted, or to an earlier release.",
+    "Start from the home page. `blockstore undo BUCKET --list` shows what can still be undone.",
 )
 
 BUCKET_FORBIDDEN: Final = ErrorPage(
@@ -118,13 +131,14 @@ def wrong_method(allowed: str) -> ErrorPage:
 
 
 def outdated_confirmation(web_path: WebPath) -> ErrorPage:
-    """Build the 409 page for a confirmation that no longer describes the file."""
+    """Build the 409 page for a confirmation that no longer describes the file or folder."""
+    kind = "file" if web_path.is_file else "folder"
     return ErrorPage(
         409,
-        "The file has changed",
-        "The file or its snapshots changed after the confirmation page was loaded, so nothing was done.",
-        "Look at the file again, and repeat the action if it is still what you want.",
-        way_back=web_path.above()[-1],
+        f"The {kind} has changed",
+        f"The {kind} or its snapshots changed after the confirmation page was loaded, so nothing was done.",
+        f"Look at the {kind} again, and repeat the action if it is still what you want.",
+        way_back=web_path.above()[-1] if web_path.is_file else web_path,
     )
 
 
@@ -185,11 +199,12 @@ def _missing(error: NotFound, web_path: WebPath) -> ErrorPage:
         step = "The version was deleted, has expired or is a delete marker. Choose another version."
         return ErrorPage(404, "Version not found", message, step, way_back=web_path.above()[-1])
     if error.kind in ("object", "path") and web_path.name:
-        message = f"The {web_path.volume_kind} {web_path.bucket!r} has no file {web_path.name!r}"
+        noun = "file" if web_path.is_file else "folder"
+        message = f"The {web_path.volume_kind} {web_path.bucket!r} has no {noun} {web_path.name!r}"
         message += f" in the snapshot {web_path.snapshot!r}." if web_path.snapshot else "."
-        step = "Look for the file in its folder, or in a snapshot of the folder."
+        step = f"Look for the {noun} in the folder above it, or in a snapshot."
         step += " In a versioned bucket, the folder can show deleted files." * web_path.is_writable
-        return ErrorPage(404, "File not found", message, step, way_back=web_path.above()[-1])
+        return ErrorPage(404, f"{noun.title()} not found", message, step, way_back=web_path.above()[-1])
     kind = web_path.volume_kind
     message = f"{kind.capitalize()} {web_path.bucket!r} does not exist."
     return ErrorPage(

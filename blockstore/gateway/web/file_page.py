@@ -9,6 +9,7 @@ from typing import Final
 from blockstore.formatting import format_count, format_size
 from blockstore.gateway.web import media
 from blockstore.gateway.web.layout import WebPage, title_of
+from blockstore.gateway.web.previews import Preview
 from blockstore.gateway.web.urls import WebPath
 from blockstore.ids import KiB, MiB
 from blockstore.models.bucket import ObjectInfo
@@ -26,8 +27,8 @@ class FileDetails:
     web_path: WebPath
     info: ObjectInfo
     media_type: str
-    text: str | None
-    """The beginning of the file, if it is text."""
+    preview: Preview | None
+    """None for media, which the browser shows."""
     versions: Sequence[ObjectVersion]
     """Newest first."""
 
@@ -52,11 +53,11 @@ def file_page(file: FileDetails) -> WebPage:
         "info": info,
         "download_url": web_path.address({"download": ""}),
         "open_url": web_path.address({"open": ""}),
-        "can_open": file.text is not None or media_kind in ("image", "pdf"),
+        "can_open": (file.preview and not file.preview.problem) or media_kind in ("image", "pdf"),
         "media_type": file.media_type,
         "media_kind": media_kind,
         "is_within_image_limit": info.size <= IMAGE_BYTES_MAX,
-        "text": file.text,
+        "preview": file.preview,
         "preview_bytes": TEXT_BYTES_MAX,
         "detailed_size": format_size(info.size) + exact_size,
         # The S3 gateway stores HTTP headers under keys that start with a colon.

@@ -1,4 +1,4 @@
-"""The web UI's folder pages: the listing, snapshots, upload form and upload results."""
+"""The web UI's folder pages: the listing or search results, and the snapshots."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from typing import Final
 from urllib.parse import quote
 
 from blockstore.codec.messages import SnapshotRecord
-from blockstore.formatting import format_count
 from blockstore.gateway.web import media
 from blockstore.gateway.web.layout import WebPage, title_of
-from blockstore.gateway.web.urls import WebPath
+from blockstore.gateway.web.paging import link_pages
+from blockstore.gateway.web.urls import Query, WebPath
 from blockstore.gateway.web.viewer import Viewer
 from blockstore.models.bucket import CommonPrefix, ObjectInfo
 
@@ -36,12 +36,20 @@ class DeletedFile:
 
 
 @dataclass(frozen=True, slots=True)
+class FormerFolder:
+    """The snapshots that have a folder, newest first, and the number of older ones that were not examined."""
+
+    snapshots: Sequence[SnapshotRecord]
+    n_unexamined: int
+
+
+@dataclass(frozen=True, slots=True)
 class FolderListing:
     """One page of a folder."""
 
     web_path: WebPath
     find: str
-    """The name prefix that the listing is filtered by, relative to the folder."""
+    """The text that a search looks for in the names below the folder."""
     is_first: bool
     entries: Sequence[ObjectInfo | CommonPrefix | SpecialFile | DeletedFile]
     next_start: bytes
@@ -50,22 +58,8 @@ class FolderListing:
     """The bucket's snapshots, oldest first."""
     is_versioned: bool = False
     with_deleted: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class UploadOutcome:
-    """The result of storing one file of an upload form."""
-
-    name: str
-    status: int
-    """The HTTP status for this file alone."""
-    stored: int | None = None
-    """The size of the new object, or None if it was not stored."""
-    previous: ObjectInfo | None = None
-    """The object that previously had this name."""
-    error: str = ""
-    version: str | None = None
-    """The ID of the new version, in a versioned bucket."""
+    former: FormerFolder | None = None
+    """Set for a folder that has nothing now."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,32 +85,10 @@ class SnapshotLink:
     created: float | None
 
 
-@dataclass(frozen=True, slots=True)
-class UploadRow:
-    """The result of uploading one file."""
-
-    name: str
-    """The name relative to the folder."""
-    url: str | None
-    """None if no file has this name."""
-    size: int | None
-    """None if the file was not stored."""
-    previous: ObjectInfo | None
-    error: str
-
-
-@dataclass(frozen=True, slots=True)
-class UploadReport:
-    """The results of one upload form."""
-
-    title: str
-    results: Sequence[UploadRow]
-
-
-def folder_page(folder: FolderListing, viewer: Viewer, outcomes: Sequence[UploadOutcome] = ()) -> WebPage:
-    """Return one page of a folder's listing, preceded by the results of an upload if there are any."""
+def folder_page(folder: FolderListing, viewer: Viewer, query: Query) -> WebPage:
+    """Return one page of a folder's listing."""
     web_path = folder.web_path
-    search: dict[str, str | bytes] = {"find": folder.find} if folder.find else {}
+    search = {"find": folder.find} if folder.find else {}
     toggled = search if folder.with_deleted else {**search, "deleted": ""}
     if folder.with_deleted:
         search = {**search, "deleted": ""}
@@ -130,17 +102,18 @@ def folder_page(folder: FolderListing, viewer: Viewer, outcomes: Sequence[Upload
         "web_path": web_path,
         "can_upload": viewer.may_upload_to(web_path),
         "can_snapshot": viewer.may_edit and web_path.is_writable and viewer.covers(web_path.bucket),
-        "uploads": _upload_report(web_path, outcomes) if outcomes else None,
+        "can_change": viewer.may_edit
+        and not web_path.is_tree
+        and viewer.covers(web_path.bucket, web_path.name),
+        "former": folder.former,
         "search": folder.find,
         # The name is percent-encoded because browsers normalize line endings in form values.
         "escaped_folder": quote(web_path.name) if web_path.name_query() else None,
         "with_deleted": folder.with_deleted,
         "toggle_deleted_url": web_path.address(toggled) if folder.is_versioned else None,
         "rows": _rows(folder),
-        "first_page_url": None if folder.is_first else web_path.address(search),
-        "next_page_url": web_path.address({**search, "from": folder.next_start})
-        if folder.next_start
-        else None,
+        "pages": link_pages(viewer, web_path, query, search, folder.next_start),
+        "has_stopped_early": bool(folder.find and folder.next_start),
         "n_snapshots": len(folder.snapshots),
         "snapshots": _snapshot_links(web_path, sidebar_snapshots),
         "all_snapshots_url": web_path.address({"states": ""}) if has_more_snapshots else None,
@@ -154,39 +127,11 @@ def snapshots_page(web_path: WebPath, snapshots: Sequence[SnapshotRecord]) -> We
     return WebPage(title_of(web_path), "snapshots.html", context)
 
 
-def outcomes_page(web_path: WebPath, outcomes: Sequence[UploadOutcome]) -> WebPage:
-    """Return the results of an upload alone, for use when the folder cannot be listed."""
-    context = {"web_path": web_path, "uploads": _upload_report(web_path, outcomes)}
-    return WebPage(title_of(web_path), "upload_results.html", context)
-
-
-def _upload_report(web_path: WebPath, outcomes: Sequence[UploadOutcome]) -> UploadReport:
-    """Summarize upload outcomes as a title and one row per file."""
-    n_stored = sum(outcome.stored is not None for outcome in outcomes)
-    if n_stored == len(outcomes):
-        title = f"Uploaded {format_count(n_stored, 'file')}"
-    else:
-        title = f"Uploaded {n_stored:,} of {format_count(len(outcomes), 'file')}"
-    return UploadReport(title, [_upload_row(web_path, outcome) for outcome in outcomes])
-
-
-def _upload_row(web_path: WebPath, outcome: UploadOutcome) -> UploadRow:
-    """Build the table row that shows one file's upload outcome."""
-    exists = outcome.stored is not None or outcome.previous is not None
-    return UploadRow(
-        name=outcome.name.removeprefix(web_path.name),
-        url=web_path.file(outcome.name).address() if exists else None,
-        size=outcome.stored,
-        previous=outcome.previous,
-        error=outcome.error,
-    )
-
-
 def _rows(folder: FolderListing) -> list[FolderRow]:
     """Build the table rows of a folder listing in display order."""
     entries = list(folder.entries)
     # Subfolders come first, unless the listing spans several pages and must therefore stay in name order.
-    if folder.is_first and not folder.next_start:
+    if folder.is_first and not folder.next_start and not folder.find:
         entries.sort(key=lambda entry: not isinstance(entry, CommonPrefix))
     return [_row(folder.web_path, entry) for entry in entries]
 

@@ -15,6 +15,11 @@ from blockstore.codec.messages import Fact
 from blockstore.gateway.web.overview_page import Overview
 
 _WITHHELD: Final = "The details require an `admin` key."
+_NODE_EVENTS: Final = frozenset({
+    "node-joined", "node-up", "node-down", "node-changed", "node-removed", "leader", "members", "disk-lost",
+    "disk-found", "disk-added", "disk-removed", "disk-replaced",
+})  # fmt: skip
+"""The events that cannot name a volume."""
 
 
 def hide_trees(overview: Overview, trees: Collection[str]) -> Overview:
@@ -23,11 +28,13 @@ def hide_trees(overview: Overview, trees: Collection[str]) -> Overview:
         return overview
     status = overview.status
     checks = tuple(_withhold(check) if _may_concern(check, trees) else check for check in status.facts)
+    is_harmless = checks == tuple(status.facts) and not any(repr(tree) in status.sentence for tree in trees)
     status = replace(
         status,
-        sentence=status.sentence if checks == tuple(status.facts) else "Some health checks need attention.",
+        sentence=status.sentence if is_harmless else "Some health checks need attention.",
         facts=checks,
         volumes=tuple(volume for volume in status.volumes if volume.name not in trees),
+        limits=tuple(limit for limit in status.limits if limit.pattern not in trees),
         mirrors=tuple(mirror for mirror in status.mirrors if mirror.name not in trees),
         backup_outcomes=tuple(
             replace(outcome, error=outcome.error and _WITHHELD) for outcome in status.backup_outcomes
@@ -36,6 +43,7 @@ def hide_trees(overview: Overview, trees: Collection[str]) -> Overview:
     return replace_fields(
         overview,
         status=status,
+        events=overview.events and [event for event in overview.events if event.code in _NODE_EVENTS],
         schedules=[schedule for schedule in overview.schedules if schedule.name not in trees],
         backups=[replace(backup, error=backup.error and _WITHHELD) for backup in overview.backups],
     )

@@ -13,6 +13,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Final
 
 from blockstore.formatting import format_count, format_relative_time, format_size
+from blockstore.gateway.web.forms import FormId
 from blockstore.gateway.web.urls import WebPath
 from blockstore.gateway.web.viewer import Viewer
 from blockstore.version import RELEASE
@@ -89,12 +90,18 @@ class WebPage:
     """The name of a file in `templates/`."""
     context: Mapping[str, object]
     """The variables of the template. They hold plain data, never HTML."""
+    status: int = 200
 
 
 def render_page(page: WebPage, viewer: Viewer | None, now: float) -> bytes:
     """Render the page as UTF-8. Lone surrogates become backslash escapes."""
     html = load_templates()[page.template].render(
-        page.context, title=page.title, viewer=viewer, release=RELEASE, time_zone=zone(now)
+        page.context,
+        title=page.title,
+        viewer=viewer,
+        release=RELEASE,
+        time_zone=zone(now),
+        form_id=FormId.new(),
     )
     return html.encode(errors="backslashreplace")
 

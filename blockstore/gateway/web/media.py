@@ -6,7 +6,6 @@ control how browsers treat a file. HTML, XML and scripts are sent as plain text.
 
 from __future__ import annotations
 
-import codecs
 import re
 from typing import Final, Literal
 from urllib.parse import quote
@@ -28,7 +27,6 @@ _MEDIA_KINDS: Final[dict[str, MediaKind]] = {
 }  # fmt: skip
 
 _TYPE: Final = re.compile(r"[a-z0-9][a-z0-9.+_-]{0,126}/[a-z0-9][a-z0-9.+_-]{0,126}")
-_CONTROLS: Final = re.compile(r"[\x00-\x08\x0e-\x1a\x1c-\x1f]")
 
 
 def type_of(name: str, declared: str = "") -> str:
@@ -47,15 +45,6 @@ def media_kind_of(media_type: str) -> MediaKind:
 def sent_type(media_type: str) -> str:
     """Return the `Content-Type` with which a browser can safely open such a file."""
     return media_type if media_type in _MEDIA_KINDS else TEXT
-
-
-def as_text(prefix: bytes, is_whole: bool) -> str | None:
-    """Decode the beginning of a file, or return None if it is not UTF-8 text."""
-    try:
-        text = codecs.getincrementaldecoder("utf-8-sig")().decode(prefix, final=is_whole)
-    except UnicodeDecodeError:
-        return None
-    return None if _CONTROLS.search(text) else text
 
 
 def disposition(kind: Literal["inline", "attachment"], label: str) -> str:

@@ -6,27 +6,32 @@ when owners are offline, so they are queried concurrently and late responses are
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from typing import Final
 
 import trio
 
+from blockstore.admin.node_info import query_all_nodes
 from blockstore.api.bucket import Bucket
 from blockstore.api.internal import resources_of
 from blockstore.api.store import Store
 from blockstore.client.history import fetch_snapshots
-from blockstore.codec.messages import VolumeInfo, VolumeView
+from blockstore.codec.feature_level import LEVEL_WITH_LOAD
+from blockstore.codec.messages import Event, FetchVitals, Vitals, VolumeInfo, VolumeView
 from blockstore.config import OPERATION_SECONDS
 from blockstore.devices.reading import fetch_size
 from blockstore.errors import BlockStoreError
 from blockstore.gateway.objects.buckets import OpenBucket
 from blockstore.gateway.objects.public_access import PublicAccess
 from blockstore.gateway.web.hidden_trees import hide_trees
-from blockstore.gateway.web.overview_page import BucketList, Overview, OverviewStats
+from blockstore.gateway.web.overview_page import BucketList, Overview
 from blockstore.gateway.web.urls import WebPath
 from blockstore.gateway.web.viewer import Viewer
+from blockstore.gateway.web.volume_rows import OverviewStats
 
+STATUS_TIMEOUT_SECONDS = 15.0
 STATS_TIMEOUT_SECONDS = 3.0
 """How long the page waits for owners, which is about as long as a user will wait."""
 
@@ -36,15 +41,38 @@ CONCURRENT_QUERIES: Final = 16
 
 async def fetch_overview(store: Store, viewer: Viewer, public: PublicAccess) -> Overview:
     """Return the data for the home page. Raise Unavailable if the control plane does not respond."""
-    status = await store.status()
-    schedules, backups = await store.schedules(), await store.backup_schedules()
+    status = await store.status(timeout=STATUS_TIMEOUT_SECONDS)
+    schedules = await store.schedules(timeout=STATUS_TIMEOUT_SECONDS)
+    backups = await store.backup_schedules(timeout=STATUS_TIMEOUT_SECONDS)
     live = {node.node for node in status.nodes if node.live}
     trees = [WebPath(volume.name, is_tree=True) for volume in status.volumes if volume.kind == "tree"]
     hidden = {tree.bucket for tree in trees if not viewer.may_open(tree)}
     served = [volume for volume in status.volumes if volume.owner in live and volume.name not in hidden]
     buckets = [volume for volume in status.volumes if volume.kind == "bucket"]
-    details = await _fetch_details(store, public, served, buckets)
-    return hide_trees(Overview(status, schedules, backups, *details), hidden)
+    reports: list[Vitals] | None = None
+    events: list[Event] | None = None
+
+    async def fetch_load() -> None:
+        nonlocal reports
+        cluster = resources_of(store).cluster
+        deadline, request = cluster.caller.now() + STATS_TIMEOUT_SECONDS, FetchVitals(with_load=True)
+        with suppress(BlockStoreError):
+            responses, _ = await query_all_nodes(cluster, request, deadline, time.time)
+            reports = [vitals for vitals, _ in responses if vitals.level >= LEVEL_WITH_LOAD]
+
+    async def fetch_events() -> None:
+        nonlocal events
+        with suppress(BlockStoreError):
+            events = await store.past_events(timeout=STATS_TIMEOUT_SECONDS)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(fetch_load)
+        nursery.start_soon(fetch_events)
+        details = await _fetch_details(store, public, served, buckets, {each.name for each in schedules})
+    load = None if reports is None else [minute for vitals in reports for minute in vitals.load]
+    return hide_trees(
+        Overview(status, schedules, backups, *details, load, len(reports or ()), events), hidden
+    )
 
 
 async def fetch_bucket_list(store: Store, viewer: Viewer, public: PublicAccess) -> BucketList:
@@ -56,11 +84,15 @@ async def fetch_bucket_list(store: Store, viewer: Viewer, public: PublicAccess) 
         if viewer.key.trees
         else []
     )
-    return BucketList(buckets, *await _fetch_details(store, public, measured, measured), trees)
+    return BucketList(buckets, *await _fetch_details(store, public, [*measured, *trees], measured, ()), trees)
 
 
 async def _fetch_details(
-    store: Store, public: PublicAccess, measured: Sequence[VolumeView], buckets: Sequence[VolumeView]
+    store: Store,
+    public: PublicAccess,
+    measured: Sequence[VolumeView],
+    buckets: Sequence[VolumeView],
+    scheduled: Collection[str],
 ) -> tuple[dict[str, OverviewStats], dict[str, str]]:
     """Return, by name, the statistics of `measured` and the access labels of `buckets`."""
     stats: dict[str, OverviewStats] = {}
@@ -69,7 +101,7 @@ async def _fetch_details(
     async def fetch_volumes(volumes: Iterator[VolumeView]) -> None:
         for volume in volumes:
             with suppress(BlockStoreError):
-                stats[volume.name] = await _fetch_stats(store, volume)
+                stats[volume.name] = await _fetch_stats(store, volume, volume.name in scheduled)
 
     async def fetch_labels(views: Iterator[VolumeView]) -> None:
         for view in views:
@@ -88,19 +120,13 @@ async def _fetch_details(
     return stats, labels
 
 
-async def _fetch_stats(store: Store, volume: VolumeView) -> OverviewStats:
-    """Fetch a volume's snapshot statistics and its object count and size."""
+async def _fetch_stats(store: Store, volume: VolumeView, is_scheduled: bool) -> OverviewStats:
+    """Fetch a volume's statistics. The first request does not wake a volume that hibernates."""
     session = resources_of(store).find_session(volume)
-    snapshots = await fetch_snapshots(session, OPERATION_SECONDS)
-    amount = size_bytes = None
-    if volume.kind == "bucket":
-        facts = (await session.request(VolumeInfo(), OPERATION_SECONDS)).facts
-        amount, size_bytes = int(facts["keys"]), int(facts["live_bytes"])
-    elif volume.kind == "block":
+    facts = (await session.request(VolumeInfo(), OPERATION_SECONDS)).facts
+    snapshots = await fetch_snapshots(session, OPERATION_SECONDS) if is_scheduled else []
+    amount = int(facts["keys"]) if volume.kind == "bucket" else None
+    if volume.kind == "block":
         amount = await fetch_size(session, 0, OPERATION_SECONDS)
-    return OverviewStats(
-        len(snapshots),
-        max((snapshot.created for snapshot in snapshots if snapshot.scheduled), default=0),
-        amount,
-        size_bytes,
-    )
+    last_scheduled = max((snapshot.created for snapshot in snapshots if snapshot.scheduled), default=0)
+    return OverviewStats(int(facts["snapshots"]), last_scheduled, amount, int(facts["live_bytes"]))

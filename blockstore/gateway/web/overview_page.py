@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, Literal
+from typing import Final
 
-from blockstore.admin.diagnosis import format_advice
 from blockstore.admin.machine_groups import MachineGroup, machine_groups
+from blockstore.admin.usable_space import find_usable_space, list_classes
 from blockstore.codec.messages import (
     BackupOutcome,
     BackupScheduleView,
-    Fact,
+    ClassStatus,
+    Event,
+    LoadMinute,
     MirrorView,
     NodeStatus,
     ScheduleView,
@@ -20,43 +22,32 @@ from blockstore.codec.messages import (
 )
 from blockstore.errors import InvalidRequest
 from blockstore.formatting import format_duration, format_nodes, format_size
+from blockstore.gateway.web.banner import Badge, group_checks, judge
 from blockstore.gateway.web.layout import WebPage
-from blockstore.gateway.web.urls import WebPath
+from blockstore.gateway.web.load_plots import plot_load
 from blockstore.gateway.web.viewer import Viewer
+from blockstore.gateway.web.volume_rows import (
+    OverviewStats,
+    VolumeSelection,
+    describe_volume,
+    describe_volumes,
+    select_rows,
+)
 from blockstore.schedules.slots import parse_schedule
 
-Tone = Literal["good", "warning", "danger", "plain"]
-
-UNKNOWN: Final = "–"
+REFRESH_SECONDS = 20
+EVENTS_MAX: Final = 12
+ALL_VOLUMES: Final = VolumeSelection()
 
 DUE_SECONDS: Final = 60
 """The grace period before a scheduled snapshot is shown as overdue."""
 
-_SEVERITIES: Final[tuple[tuple[Tone, str], ...]] = (
-    ("good", "Healthy"),
-    ("warning", "Degraded"),
-    ("danger", "At risk"),
-)
-_HEALTH_TONES: Final[dict[str, Tone]] = {"warning": "warning", "danger": "danger"}
 _FREQUENCIES: Final = {
     "daily": "daily",
     "weekly": "every Monday",
     "monthly": "on the first day of every month",
     "yearly": "every January 1",
 }
-
-
-@dataclass(frozen=True, slots=True)
-class OverviewStats:
-    """The statistics that a volume's owner reported."""
-
-    n_snapshots: int
-    last_scheduled: float
-    """The time of the last scheduled snapshot, or 0 if there is none."""
-    amount: int | None
-    """The object count of a bucket, or the size of a block device in bytes."""
-    size_bytes: int | None = None
-    """The data of a bucket, including its snapshots and excluding redundancy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +59,10 @@ class Overview:
     """Statistics by volume name. Volumes whose owners did not respond in time are missing."""
     public: Mapping[str, str] = field(default_factory=dict)
     """The access label of each bucket by name. A private bucket's label is empty."""
+    load: Sequence[LoadMinute] | None = None
+    """The minutes of all nodes that have reported any. None, as for `events`, if the answer is late."""
+    n_load_reports: int = 0
+    events: Sequence[Event] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,34 +76,14 @@ class BucketList:
 
 
 @dataclass(frozen=True, slots=True)
-class Badge:
-    """A short status label and its color."""
+class ClassRow:
+    """The space of a disk class, as `df` reports it."""
 
-    text: str
-    tone: Tone = "plain"
-
-
-@dataclass(frozen=True, slots=True)
-class HealthCheckRow:
-    """A health check that has something to report."""
-
-    badge: Badge
-    summary: str
-    details: str
-    since: float
-
-
-@dataclass(frozen=True, slots=True)
-class VolumeRow:
-    """A bucket, file tree or block device. A block device has no `web_path` to link to."""
-
-    volume: VolumeView
-    web_path: WebPath | None
-    backed_up: float | None
-    amount: str
-    snapshot_count: str
-    size: str
-    public: str
+    status: ClassStatus
+    data_bytes: int
+    usable_bytes: int
+    reclaimable_bytes: int
+    is_complete: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,11 +96,6 @@ class DiskRow:
     capacity: int
     disk_class: str = ""
     reclaimable: int = 0
-
-    @property
-    def usage(self) -> float:
-        """The fraction of the capacity that is used and not reclaimable, or 0 if the capacity is zero."""
-        return (self.used - self.reclaimable) / self.capacity if self.capacity else 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,31 +151,32 @@ _BACKUP_BADGES = {
 }
 
 
-def overview_page(overview: Overview, now: float) -> WebPage:
+def overview_page(overview: Overview, now: float, selection: VolumeSelection = ALL_VOLUMES) -> WebPage:
     """Return the home page for a key that opens the whole store."""
     status = overview.status
-    backed_up = {backup.name: backup.taken for backup in status.backups}
-    volumes = [
-        _volume_row(
-            volume,
-            overview.stats.get(volume.name),
-            backed_up.get(volume.name),
-            overview.public.get(volume.name, ""),
-        )
-        for volume in sorted(status.volumes, key=lambda volume: volume.name)
-    ]
-    tone, verdict = _SEVERITIES[min(status.severity, len(_SEVERITIES) - 1)]
+    volumes = describe_volumes(status, overview.stats, overview.public, now)
+    health, explanation = judge(status, now)
     context = {
         "now": now,
-        "health": Badge(verdict, tone),
+        "refresh_seconds": 0 if selection.is_paused else REFRESH_SECONDS,
+        "health": health,
+        "explanation": explanation,
         "summary": status.sentence,
-        "health_checks": [_health_check_row(fact, now) for fact in status.facts],
-        "buckets": [row for row in volumes if row.volume.kind == "bucket"],
-        "trees": [row for row in volumes if row.volume.kind == "tree"],
-        "devices": [row for row in volumes if row.volume.kind == "block"],
+        "health_checks": group_checks(status.facts, now),
+        "selection": selection,
+        "buckets": select_rows(volumes, "bucket", selection),
+        "trees": select_rows(volumes, "tree", selection),
+        "devices": select_rows(volumes, "block", selection),
         "nodes": _node_rows(status),
-        "classes": status.classes,
-        "space": status.space,
+        "classes": _class_rows(status),
+        "available": {
+            policy: find_usable_space(status, policy)[1]
+            for policy in sorted({each.policy for each in status.volumes})
+        },
+        "limits": status.limits,
+        "plots": None if overview.load is None else plot_load(overview.load, now),
+        "n_unmeasured": len(status.nodes) - overview.n_load_reports,
+        "events": None if overview.events is None else overview.events[: -EVENTS_MAX - 1 : -1],
         "schedules": _schedule_rows(overview, now),
         "backups": _backup_rows(overview, now),
         "mirrors": [_mirror_row(mirror, status) for mirror in status.mirrors],
@@ -213,44 +184,42 @@ def overview_page(overview: Overview, now: float) -> WebPage:
     return WebPage("Overview", "overview.html", context)
 
 
-def buckets_page(listed: BucketList, viewer: Viewer) -> WebPage:
+def buckets_page(listed: BucketList, viewer: Viewer, selection: VolumeSelection) -> WebPage:
     """Return the home page for a key that is limited to some buckets or file trees."""
     rows = [
-        _volume_row(view, listed.stats.get(view.name), None, listed.public.get(view.name, ""))
-        for view in listed.buckets
+        describe_volume(
+            view,
+            listed.stats.get(view.name),
+            "late" if view.kind == "tree" or viewer.covers(view.name) else "",
+            listed.public.get(view.name, ""),
+        )
+        for view in (*listed.buckets, *listed.trees)
     ]
-    missing = set(viewer.key.buckets) - {view.name for view in listed.buckets}
-    can_create = viewer.may_edit and any(viewer.covers(name) for name in missing)
+    missing = set(viewer.key.buckets) - {row.volume.name for row in rows}
     context = {
-        "buckets": rows,
-        "can_create": can_create,
+        "selection": selection,
+        "buckets": select_rows(rows, "bucket", selection),
+        "trees": select_rows(rows, "tree", selection),
+        "can_create": viewer.may_edit and any(viewer.covers(name) for name in missing),
         "has_buckets": not set(viewer.key.buckets) <= set(viewer.key.trees),
-        "trees": [WebPath(view.name, is_tree=True) for view in listed.trees],
     }
     return WebPage("Buckets" if context["has_buckets"] else "File trees", "buckets.html", context)
 
 
-def _health_check_row(check: Fact, now: float) -> HealthCheckRow:
-    """Build the table row for a health check, with its severity and advice."""
-    if check.muted_until > now:
-        badge = Badge("muted")
-    else:
-        badge = Badge(check.severity, _HEALTH_TONES.get(check.severity, "plain"))
-    details = " ".join(filter(None, (check.meaning, check.doing, format_advice(check))))
-    return HealthCheckRow(badge, check.what, details, check.since)
-
-
-def _volume_row(
-    volume: VolumeView, figures: OverviewStats | None, backed_up: float | None, public: str
-) -> VolumeRow:
-    """Build the table row for a volume, with its size or object and snapshot counts."""
-    web_path = None if volume.kind == "block" else WebPath(volume.name, is_tree=volume.kind == "tree")
-    amount = "" if volume.kind == "tree" else UNKNOWN
-    if figures is not None and figures.amount is not None:
-        amount = format_size(figures.amount) if volume.kind == "block" else f"{figures.amount:,}"
-    snapshot_count = UNKNOWN if figures is None else f"{figures.n_snapshots:,}"
-    size = UNKNOWN if figures is None or figures.size_bytes is None else format_size(figures.size_bytes)
-    return VolumeRow(volume, web_path, backed_up, amount, snapshot_count, size, public)
+def _class_rows(status: Status) -> list[ClassRow]:
+    rows = []
+    for entry in list_classes(status):
+        disks = [usage for usage in status.space if usage.disk_class == entry.name]
+        data, usable = (
+            sum(each.live_bytes + each.retained_bytes for each in disks),
+            sum(each.usable_bytes for each in disks),
+        )
+        reclaimable, is_complete = (
+            sum(each.reclaimable_bytes for each in disks),
+            all(each.is_complete for each in disks),
+        )
+        rows.append(ClassRow(entry, data, usable, reclaimable, is_complete))
+    return rows
 
 
 def _node_rows(status: Status) -> list[NodeRow]:

@@ -15,9 +15,12 @@ from urllib.parse import quote
 
 from blockstore.client.access_keys import AccessKey
 from blockstore.errors import InvalidRequest
+from blockstore.gateway.objects.media_types import is_active_type
 from blockstore.gateway.s3.auth.signature import presign_get
 from blockstore.gateway.s3.snapshot_folder import FOLDER
+from blockstore.gateway.web.file_page import FileDetails
 from blockstore.gateway.web.urls import WebPath
+from blockstore.models.s3_metadata import CONTENT_TYPE
 
 LIFETIMES: Final = {"3600": "1 hour", "86400": "1 day", "604800": "7 days"}
 """The labels of the lifetimes that the form offers, by their seconds."""
@@ -72,10 +75,23 @@ def s3_name_of(web_path: WebPath) -> str:
     return f"{FOLDER}{web_path.snapshot}/{web_path.name}" if web_path.snapshot else web_path.name
 
 
-def presigned_url(origin: str, web_path: WebPath, key: AccessKey, lifetime_seconds: int, now: float) -> str:
+def choose_type(file: FileDetails) -> str:
+    """Return the type with which a link must serve UTF-8 text, or "". Browsers assume another encoding.
+
+    HTML and XML declare their own, and a type in the link would lift their sandbox.
+    """
+    has_charset = "charset" in file.info.metadata.get(CONTENT_TYPE, "").lower()
+    is_plain = file.media_type.startswith("text/") and not is_active_type(file.media_type)
+    is_text = file.preview is not None and not file.preview.problem
+    return f"{file.media_type}; charset=utf-8" if is_plain and is_text and not has_charset else ""
+
+
+def presigned_url(
+    origin: str, web_path: WebPath, key: AccessKey, lifetime_seconds: int, now: float, content_type: str = ""
+) -> str:
     """Return a URL that downloads the file with the rights of `key`. `origin` must be normalized."""
     path = f"{web_path.bucket}/{s3_name_of(web_path)}"
     host = origin.partition("://")[2]
-    query = presign_get(host, f"/{quote(path)}", key.name, key.secret, lifetime_seconds, now)
+    query = presign_get(host, f"/{quote(path)}", key.name, key.secret, lifetime_seconds, now, content_type)
     # Browsers would remove dot segments, so such a name is sent as a single segment.
     return f"{origin}/{quote(path, safe='' if web_path.name_query() else '/')}?{query}"

@@ -11,18 +11,20 @@ from typing import Final
 
 from blockstore.errors import InvalidRequest
 from blockstore.gateway.web.actions import find_action
-from blockstore.gateway.web.folder_page import UploadOutcome
+from blockstore.gateway.web.upload_page import UploadOutcome
 from blockstore.gateway.web.urls import Query, WebPath, is_volume_path, parse_query, parse_web_path
 from blockstore.runtime.http.messages import HttpRequest
 from blockstore.runtime.http.request_record import TEXT_CHARS_MAX, AccessedObject, LoggedRequest
 
-_PAGES: Final = {b"/": "Home", b"/login": "Login"}
+_PAGES: Final = {b"/": "Home", b"/logout": "Logout", b"/result": "ShowResult"}
 _ACTION_OPERATIONS: Final = {
     "delete": "DeleteObject",
     "restore": "RestoreFile",
     "share": "ShareFile",
     "snapshot": "CreateSnapshot",
+    "undo": "Undo",
 }
+_FOLDER_OPERATIONS: Final = _ACTION_OPERATIONS | {"delete": "DeleteFolder", "restore": "RestoreFolder"}
 
 
 def describe_request(request: HttpRequest) -> None:
@@ -72,9 +74,12 @@ def _describe_path(record: LoggedRequest, web_path: WebPath) -> None:
 
 def _name_operation(method: str, web_path: WebPath, query: Query) -> str:
     if action := find_action(web_path, query):
-        return _ACTION_OPERATIONS[action] if method == "POST" else f"Confirm{_ACTION_OPERATIONS[action]}"
+        operation = (_ACTION_OPERATIONS if web_path.is_file else _FOLDER_OPERATIONS)[action]
+        return operation if method == "POST" else f"Confirm{operation}"
     if method == "POST":
         return "UploadFiles"
+    if not web_path.is_file and "download" in query:
+        return "DownloadFolder"
     if not web_path.is_file:
         return "ListSnapshots" if "states" in query else "ListObjects"
     if "open" in query or "download" in query:

@@ -28,18 +28,22 @@ from blockstore.gateway.web.actions import WebActions, find_action
 from blockstore.gateway.web.browsing import fetch_file, fetch_folder, send_file
 from blockstore.gateway.web.error_pages import ErrorPage, RouteResult, failure_of
 from blockstore.gateway.web.file_page import file_page
-from blockstore.gateway.web.folder_page import folder_page, outcomes_page, snapshots_page
+from blockstore.gateway.web.folder_download import send_bucket_folder, send_tree_folder
+from blockstore.gateway.web.folder_page import folder_page, snapshots_page
 from blockstore.gateway.web.layout import WebPage, load_templates, render_page
+from blockstore.gateway.web.logout import LOGOUT_PATH, PLACEHOLDER, log_out
 from blockstore.gateway.web.overview_data import fetch_bucket_list, fetch_overview
-from blockstore.gateway.web.overview_page import buckets_page, overview_page
+from blockstore.gateway.web.overview_page import REFRESH_SECONDS, buckets_page, overview_page
 from blockstore.gateway.web.presigning import S3Location
 from blockstore.gateway.web.request_records import describe_request, describe_uploads
-from blockstore.gateway.web.tree_browsing import show_tree
+from blockstore.gateway.web.results import RESULT_PATH, redirect_to, show_result
+from blockstore.gateway.web.tree_browsing import open_tree, show_tree
 from blockstore.gateway.web.uploading import FormUpload
 from blockstore.gateway.web.urls import Query, WebPath, is_volume_path, parse_query, parse_web_path, text_of
 from blockstore.gateway.web.versions_page import fetch_versions_page
 from blockstore.gateway.web.viewer import Viewer
-from blockstore.runtime.http.messages import HttpRequest, HttpResponse
+from blockstore.gateway.web.volume_rows import VolumeSelection
+from blockstore.runtime.http.messages import HttpRequest, HttpResponse, is_navigation
 
 _READING: Final = ("GET", "HEAD")
 
@@ -72,20 +76,25 @@ class WebUi:
         describe_request(request)
         viewer = None
         try:
-            viewer = await self._authenticate(request)
-            with acting_for("" if viewer is None else viewer.name):
-                result = error_pages.LOG_IN if viewer is None else await self._route(request, viewer)
+            if request.path == LOGOUT_PATH:
+                result = log_out(request)
+            else:
+                viewer = await self._authenticate(request)
+                with acting_for("" if viewer is None else viewer.name):
+                    result = error_pages.LOG_IN if viewer is None else await self._route(request, viewer)
         except BlockStoreError as error:
             result = failure_of(error, viewer)
-        if isinstance(result, ErrorPage) and not request.record.error:
+        if not isinstance(result, HttpResponse) and result.status >= 400 and not request.record.error:
             request.record.error = result.title
-        response = _response_of(result, viewer)
+        response = _response_of(request, result, viewer)
+        if request.path == b"/" and response.status >= 500:  # An open overview outlasts an outage.
+            response.headers["Refresh"] = str(REFRESH_SECONDS)
         response.headers |= security.SECURITY_HEADERS
         return response
 
     async def _authenticate(self, request: HttpRequest) -> Viewer | None:
         """Return the viewer for valid HTTP Basic credentials, or None."""
-        if (login := security.parse_basic_auth(request.headers)) is None:
+        if (login := security.parse_basic_auth(request.headers)) is None or login[0] == PLACEHOLDER:
             return None
         name, secret = login
         key, record = await self._keys.find(name), request.record
@@ -103,7 +112,7 @@ class WebUi:
         return Viewer(replace(key, secret=secret))
 
     async def _route(self, request: HttpRequest, viewer: Viewer) -> RouteResult:
-        """Dispatch an authenticated request to a volume, the home page or the login page."""
+        """Dispatch an authenticated request to a volume, the home page or a result."""
         if request.method == "POST" and not security.is_same_origin(request.headers):
             return error_pages.CROSS_SITE
         query = parse_query(request.query)
@@ -114,17 +123,16 @@ class WebUi:
         if request.method not in _READING:
             return error_pages.wrong_method("GET, HEAD")
         if request.path == b"/":
-            return await self._home_page(viewer)
-        if request.path == b"/login":  # a browser forgets a login only when it is refused
-            is_previous_key = query.get("not") == viewer.name.encode()
-            return error_pages.LOG_IN if is_previous_key else HttpResponse(303, {"Location": "/"})
-        return error_pages.PAGE_NOT_FOUND
+            return await self._home_page(viewer, VolumeSelection.parse(query))
+        return show_result(viewer, query) if request.path == RESULT_PATH else error_pages.PAGE_NOT_FOUND
 
-    async def _home_page(self, viewer: Viewer) -> WebPage:
+    async def _home_page(self, viewer: Viewer, selection: VolumeSelection) -> WebPage:
         """Build the store overview, or only a bucket list for a restricted viewer."""
         if viewer.sees_everything:
-            return overview_page(await fetch_overview(self._store, viewer, self._public), time.time())
-        return buckets_page(await fetch_bucket_list(self._store, viewer, self._public), viewer)
+            return overview_page(
+                await fetch_overview(self._store, viewer, self._public), time.time(), selection
+            )
+        return buckets_page(await fetch_bucket_list(self._store, viewer, self._public), viewer, selection)
 
     async def _route_volume(
         self, request: HttpRequest, viewer: Viewer, web_path: WebPath, query: Query
@@ -140,10 +148,13 @@ class WebUi:
         if request.method not in _READING and not (request.method == "POST" and takes_forms):
             return error_pages.wrong_method("GET, HEAD, POST" if takes_forms else "GET, HEAD")
         try:
+            if web_path.is_tree and not web_path.is_file and "download" in query:
+                async with open_tree(self._store, web_path) as tree:
+                    return await send_tree_folder(tree, web_path)
             if web_path.is_tree:
                 return await show_tree(self._store, request, viewer, web_path, query)
             if action:
-                return await self._actions.run(action, request, viewer, web_path)
+                return await self._actions.run(action, request, viewer, web_path, query)
             if request.method == "POST":
                 return await self._upload(request, viewer, web_path)
             show = partial(_show, request, viewer, web_path, query)
@@ -152,21 +163,16 @@ class WebUi:
             return failure_of(error, viewer, web_path)
 
     async def _upload(self, request: HttpRequest, viewer: Viewer, web_path: WebPath) -> RouteResult:
-        """Authorize and store a form upload, then render the folder with the results."""
+        """Authorize and store a form upload."""
         if not viewer.may_edit:
             return error_pages.READ_ONLY_KEY
         form = FormReader(request.headers.get("content-type", ""), request.read)
         bucket = (await self._buckets.find(web_path.bucket)).seen_by(viewer.key, web_path.bucket)
         upload = FormUpload(bucket, self._upload_budget, web_path, viewer, form)
         try:
-            outcomes = await upload.run()
+            return await upload.run()
         finally:  # The files before a disconnect are stored.
             describe_uploads(request.record, web_path.bucket, upload.outcomes)
-        try:
-            page = folder_page(await fetch_folder(bucket, viewer, web_path), viewer, outcomes)
-        except BlockStoreError:  # the user still needs to see the upload results
-            page = outcomes_page(web_path, outcomes)
-        return _html(max(outcome.status for outcome in outcomes), page, viewer)
 
 
 async def _show(
@@ -180,28 +186,25 @@ async def _show(
         return await fetch_versions_page(bucket, web_path.at(""), text_of(query.get("from", b"")))
     if web_path.is_file:
         return file_page(await fetch_file(bucket, web_path))
+    if "download" in query:
+        return await send_bucket_folder(bucket, viewer, web_path)
     if "states" in query:
         return snapshots_page(web_path, await bucket.fetch_snapshots())
     find, start = text_of(query.get("find", b"")), query.get("from", b"")
     folder = await fetch_folder(bucket, viewer, web_path, find, start, with_deleted="deleted" in query)
-    return folder_page(folder, viewer)
+    return folder_page(folder, viewer, query)
 
 
-def _response_of(result: RouteResult, viewer: Viewer | None) -> HttpResponse:
-    """Convert a route's result to an HTTP response, rendering pages as HTML."""
+def _response_of(request: HttpRequest, result: RouteResult, viewer: Viewer | None) -> HttpResponse:
+    """Render a page, or redirect to it if it answers a browser's form. A script gets the status at once."""
     if isinstance(result, HttpResponse):
         return result
-    if isinstance(result, WebPage):
-        return _html(200, result, viewer)
-    response = _html(result.status, result.page(), None if result is error_pages.LOG_IN else viewer)
-    response.headers |= result.headers
-    return response
-
-
-def _html(status: int, page: WebPage, viewer: Viewer | None) -> HttpResponse:
-    """Render a page as an HTML response with the content security policy."""
+    page = result.page() if isinstance(result, ErrorPage) else result
+    if request.method == "POST" and viewer is not None and is_navigation(request):
+        return redirect_to(page, viewer)
     headers = {"Content-Type": "text/html; charset=utf-8", "Content-Security-Policy": security.PAGE_POLICY}
-    return HttpResponse(status, headers, render_page(page, viewer, time.time()))
+    headers |= result.headers if isinstance(result, ErrorPage) else {}
+    return HttpResponse(page.status, headers, render_page(page, viewer, time.time()))
 
 
 @cache

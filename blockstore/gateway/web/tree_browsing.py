@@ -10,13 +10,18 @@ import errno
 import os
 import stat
 from collections.abc import AsyncGenerator
+from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
+
+import trio
 
 from blockstore.api.file_tree import FileTree
 from blockstore.api.internal import context_of
 from blockstore.api.store import Store
 from blockstore.client.history import fetch_snapshots
+from blockstore.codec.messages import SnapshotRecord
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, Unavailable
 from blockstore.gateway.objects.reading import FULL_RANGE, PIECE_BYTES, parse_range
@@ -25,12 +30,19 @@ from blockstore.gateway.web.error_pages import RouteResult
 from blockstore.gateway.web.file_page import TEXT_BYTES_MAX, FileDetails, file_page
 from blockstore.gateway.web.folder_page import FolderListing, SpecialFile, folder_page, snapshots_page
 from blockstore.gateway.web.layout import WebPage, title_of
+from blockstore.gateway.web.previews import build_preview
 from blockstore.gateway.web.urls import Query, WebPath, text_of
 from blockstore.gateway.web.viewer import Viewer
 from blockstore.models.bucket import CommonPrefix, ObjectInfo
 from blockstore.runtime.http.messages import HttpRequest, HttpResponse
+from blockstore.sync.local_names import fold_name
+from blockstore.trees.client_state import TreeClientState
 from blockstore.trees.context import TreeContext
-from blockstore.trees.metadata import MISSING_PATH_ERRNOS, fetch_directory_page
+from blockstore.trees.metadata import MISSING_PATH_ERRNOS, TreeEntry, fetch_directory_page
+from blockstore.trees.walking import resolve_directory, walk_in_order
+
+SEARCH_SECONDS = 3.0
+"""The time limit for one page of a search, because each directory may cost a request."""
 
 _SPECIAL_KINDS: Final = {
     stat.S_IFLNK: "symbolic link", stat.S_IFIFO: "named pipe", stat.S_IFSOCK: "socket",
@@ -39,7 +51,7 @@ _SPECIAL_KINDS: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class _FileVersion:
+class TreeFileVersion:
     """One version of a tree's file. Reads fail rather than mix in data from another version."""
 
     tree: FileTree
@@ -66,20 +78,12 @@ class _FileVersion:
             yield await self.read(position, min(end, position + PIECE_BYTES))
 
 
-async def show_tree(
-    store: Store, request: HttpRequest, viewer: Viewer, web_path: WebPath, query: Query
-) -> RouteResult:
-    """Return the download, file page, snapshot list or folder page for a path in a file tree."""
+@asynccontextmanager
+async def open_tree(store: Store, web_path: WebPath) -> AsyncGenerator[FileTree]:
+    """Provide the path's tree or snapshot, and raise NotFound if the block finds the path missing."""
     tree = await store.file_tree(web_path.bucket)
-    if web_path.snapshot:
-        tree = await tree.at(web_path.snapshot)
     try:
-        if web_path.is_file:
-            return await _show_file(tree, request, web_path, query)
-        if "states" in query:
-            return snapshots_page(web_path, await fetch_snapshots(context_of(tree).session, None))
-        find, start = text_of(query.get("find", b"")), query.get("from", b"")
-        return folder_page(await _fetch_folder(context_of(tree), web_path, find, start), viewer)
+        yield await tree.at(web_path.snapshot) if web_path.snapshot else tree
     except BlockStoreError:
         raise
     except OSError as error:
@@ -88,13 +92,66 @@ async def show_tree(
         raise NotFound(f"path {web_path.name!r}", "path", web_path.name) from None
 
 
+async def show_tree(
+    store: Store, request: HttpRequest, viewer: Viewer, web_path: WebPath, query: Query
+) -> RouteResult:
+    """Return the download, file page, snapshot list or folder page for a path in a file tree."""
+    async with open_tree(store, web_path) as tree:
+        if web_path.is_file:
+            return await _show_file(tree, request, web_path, query)
+        if "states" in query:
+            return snapshots_page(web_path, await fetch_snapshots(context_of(tree).session, None))
+        find, start = text_of(query.get("find", b"")), query.get("from", b"")
+        return folder_page(await _fetch_folder(context_of(tree), web_path, find, start), viewer, query)
+
+
 async def _fetch_folder(tree: TreeContext, web_path: WebPath, find: str, start: bytes) -> FolderListing:
-    """Return the page of a directory that begins at `start`, limited to names that start with `find`."""
-    entries, rest = await fetch_directory_page(
-        tree, f"/{web_path.name}", find.encode(), start, browsing.PAGE_NAMES, OPERATION_SECONDS
-    )
-    listed = [_listed(web_path.name + entry.name, entry.stat()) for entry in entries]
-    return FolderListing(web_path, find, not start, listed, rest, await fetch_snapshots(tree.session, None))
+    """Return the page of a directory that begins at `start`, or of the paths below it that contain `find`."""
+    path, snapshots = f"/{web_path.name}", await fetch_snapshots(tree.session, None)
+    if find:
+        found, rest = await _search(tree, path, find, start)
+    else:
+        try:
+            entries, rest = await fetch_directory_page(
+                tree, path, start, browsing.PAGE_NAMES, OPERATION_SECONDS
+            )
+        except FileNotFoundError:
+            former = await browsing.find_former(snapshots, partial(_has_directory, tree, path))
+            if not former.snapshots:
+                raise
+            return FolderListing(web_path, "", True, (), b"", snapshots, former=former)
+        found = [(entry.name, entry) for entry in entries]
+    listed = [_listed(web_path.name + name, entry.stat()) for name, entry in found]
+    return FolderListing(web_path, find, not start, listed, rest, snapshots)
+
+
+async def _search(
+    tree: TreeContext, path: str, find: str, after: bytes
+) -> tuple[list[tuple[str, TreeEntry]], bytes]:
+    """Return the matches behind the path `after`, and the last path examined, or b"" at the end."""
+    found, wanted, n_examined = list[tuple[str, TreeEntry]](), fold_name(find), 0
+    until = trio.current_time() + SEARCH_SECONDS
+    async with aclosing(
+        walk_in_order(tree, path, after.split(b"/") if after else (), OPERATION_SECONDS)
+    ) as walk:
+        async for name, entry in walk:
+            if entry is None:
+                continue
+            found += [(name, entry)] * (wanted in fold_name(name))
+            n_examined += 1
+            is_spent = n_examined == browsing.SEARCHED_NAMES_MAX or trio.current_time() > until
+            if is_spent or len(found) == browsing.PAGE_NAMES:
+                return found, os.fsencode(name)
+    return found, b""
+
+
+async def _has_directory(tree: TreeContext, path: str, snapshot: SnapshotRecord) -> bool:
+    former = TreeContext(tree.session, tree.view, TreeClientState(), snapshot)
+    try:
+        await resolve_directory(former, path, OPERATION_SECONDS)
+    except FileNotFoundError, NotADirectoryError:
+        return False
+    return True
 
 
 def _listed(name: str, status: os.stat_result) -> ObjectInfo | CommonPrefix | SpecialFile:
@@ -111,7 +168,7 @@ async def _show_file(tree: FileTree, request: HttpRequest, web_path: WebPath, qu
     """Return the content or the page of a regular file, or the description of any other entry."""
     path = f"/{web_path.name}"
     etag = await tree.etag(path, follow_symlinks=False)  # first, so that every later change is detected
-    file = _FileVersion(tree, path, etag, await tree.stat(path, follow_symlinks=False))
+    file = TreeFileVersion(tree, path, etag, await tree.stat(path, follow_symlinks=False))
     entry = _listed(web_path.name, file.status)
     if isinstance(entry, CommonPrefix):
         return HttpResponse(303, {"Location": web_path.folder(entry.name).address()})
@@ -127,16 +184,19 @@ async def _show_file(tree: FileTree, request: HttpRequest, web_path: WebPath, qu
             "modified": file.status.st_mtime,
         }
         return WebPage(title_of(web_path), "special_file.html", context)
-    media_type, text = media.type_of(web_path.name), None
+    media_type, preview = media.type_of(web_path.name), None
     if wants_content:
         headers = browsing.file_headers(web_path, media_type, etag, is_opened="open" in query)
         return await _send_file(file, request, headers)
     if media.media_kind_of(media_type) == "other":
-        text = media.as_text(await file.read(0, TEXT_BYTES_MAX), is_whole=entry.size <= TEXT_BYTES_MAX)
-    return file_page(FileDetails(web_path, entry, media_type, text, ()))
+        is_whole = entry.size <= TEXT_BYTES_MAX
+        preview = build_preview(
+            web_path.name, media_type, await file.read(0, TEXT_BYTES_MAX), is_whole=is_whole
+        )
+    return file_page(FileDetails(web_path, entry, media_type, preview, ()))
 
 
-async def _send_file(file: _FileVersion, request: HttpRequest, headers: dict[str, str]) -> HttpResponse:
+async def _send_file(file: TreeFileVersion, request: HttpRequest, headers: dict[str, str]) -> HttpResponse:
     """Return the file or the requested range. The first piece is read while an error can still be sent."""
     size, span = file.status.st_size, parse_range(request.headers.get("range", ""))
     if request.headers.get("if-range", headers["ETag"]) != headers["ETag"]:

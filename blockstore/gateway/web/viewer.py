@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from urllib.parse import quote
 
 from blockstore.client.access_keys import AccessKey
 from blockstore.gateway.objects.permissions import find_refusal, may_read_tree
@@ -36,11 +35,6 @@ class Viewer:
     def may_edit(self) -> bool:
         """Whether the viewer's role permits changing objects and creating buckets and snapshots."""
         return find_refusal(self.key, "A change", "edit", "", None) is None
-
-    @property
-    def switch_key_url(self) -> str:
-        """The URL that rejects this key, so that the browser asks for another."""
-        return f"/login?not={quote(self.name, safe='')}"
 
     def covers(self, bucket: str, name: str = "") -> bool:
         """Return True if the key includes `name` and every name that starts with it."""

@@ -7,17 +7,18 @@ listed is still current. Nothing is overwritten or destroyed, so the role `edit`
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from typing import NamedTuple
 
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.client.versions import fetch_version_pages, fetch_versioning, stamp_of
-from blockstore.codec.messages import ABSENT, ChangeKeys, Entry, KeyMutation, ListVersions
+from blockstore.codec.messages import ABSENT, Entry, KeyMutation, ListVersions
 from blockstore.codec.versions import VersioningSetting, is_head, object_key
-from blockstore.errors import InvalidRequest, PreconditionFailed
+from blockstore.errors import InvalidRequest
 from blockstore.models.bucket import key_of, name_of, prefix_key
 from blockstore.models.object_history import Change, UndeleteResult
+from blockstore.objects.conditional_changes import ConditionalChange, apply_each
 from blockstore.objects.restoring import ObjectRestorePlan, OnChanges
 from blockstore.objects.versions import reading
 
@@ -113,16 +114,13 @@ async def _fetch_deleted(
 async def _copy_unchanged(
     session: VolumeSession, batch: Sequence[_DeletedObject], timeout: TimeLimit
 ) -> list[bytes]:
-    """Bring back the objects that are still as listed. Return the other keys, which bisection finds."""
-    mutations = tuple(
-        KeyMutation(deleted.key, expected=ABSENT, source=deleted.version.key) for deleted in batch
-    )
-    conditions = tuple((entry.key, entry.sequence) for deleted in batch for entry in deleted)
-    with suppress(PreconditionFailed):
-        await session.request(ChangeKeys(mutations, conditions), timeout)
-        return []
-    if len(batch) == 1:
-        return [batch[0].key]
-    middle = len(batch) // 2
-    changed = await _copy_unchanged(session, batch[:middle], timeout)
-    return changed + await _copy_unchanged(session, batch[middle:], timeout)
+    """Bring back the objects that are still as listed, and return the other keys."""
+    changes = [copy_over(deleted.marker, deleted.version) for deleted in batch]
+    sequences = await apply_each(session, changes, timeout)
+    return [deleted.key for deleted, sequence in zip(batch, sequences, strict=True) if not sequence]
+
+
+def copy_over(marker: Entry, version: Entry) -> ConditionalChange:
+    """Return the change that makes a copy of `version` current in place of a delete marker."""
+    mutation = KeyMutation(object_key(marker.key), expected=ABSENT, source=version.key)
+    return ConditionalChange(mutation, ((marker.key, marker.sequence), (version.key, version.sequence)))

@@ -22,6 +22,7 @@ from blockstore.errors import BlockStoreError
 from blockstore.ids import KiB, MiB
 from blockstore.runtime.http.headers import WITHOUT_BODY, encode_headers
 from blockstore.runtime.http.messages import (
+    CHUNKED,
     UNTIL_CLOSED,
     HttpDisconnect,
     HttpHandler,
@@ -252,6 +253,8 @@ class HttpConnection:
                 await self._send(head, len(head))
                 if has_body and response.length == UNTIL_CLOSED:
                     await self._send_until_closed(body)
+                elif has_body and response.length == CHUNKED:
+                    await self._send_chunks(body)
                 elif has_body:
                     await self._send_pieces(body, response.length)
             finally:
@@ -276,6 +279,20 @@ class HttpConnection:
             log.warning("download_aborted bytes_left=%d why=%r", n_left, str(error))
         if n_left:
             raise HttpDisconnect
+
+    async def _send_chunks(self, pieces: AsyncIterator[bytes]) -> None:
+        """Stream a response body of unknown length, and disconnect without the last chunk if it fails."""
+        separator = b""
+        try:
+            async for piece in pieces:
+                if piece:
+                    head, separator = b"%s%x\r\n" % (separator, len(piece)), b"\r\n"
+                    await self._send(head + piece, len(head))
+        except BlockStoreError as error:
+            log.warning("download_aborted why=%r", str(error))
+            raise HttpDisconnect from None
+        end = separator + b"0\r\n\r\n"
+        await self._send(end, len(end))
 
     async def _send_until_closed(self, pieces: AsyncIterator[bytes]) -> None:
         """Stream a response body until it ends, the client disconnects or the server stops."""

@@ -11,7 +11,7 @@ from functools import lru_cache
 from http import HTTPStatus
 from typing import Final
 
-from blockstore.runtime.http.messages import UNTIL_CLOSED, HttpResponse
+from blockstore.runtime.http.messages import CHUNKED, UNTIL_CLOSED, HttpResponse
 
 WITHOUT_BODY: Final = (204, 304)
 
@@ -30,7 +30,9 @@ def encode_headers(response: HttpResponse, now: float, *, keep_alive: bool) -> b
             value = _NOT_IN_VALUES.sub("?", value)
         if _is_header_name(name):
             lines.append(f"{name}: {value}")
-    if response.status not in WITHOUT_BODY and response.length != UNTIL_CLOSED:
+    if response.length == CHUNKED:
+        lines.append("Transfer-Encoding: chunked")
+    elif response.status not in WITHOUT_BODY and response.length != UNTIL_CLOSED:
         lines.append(f"Content-Length: {response.length}")
     lines.append("Connection: keep-alive\r\n\r\n" if keep_alive else "Connection: close\r\n\r\n")
     return "\r\n".join(lines).encode("latin-1")

@@ -19,6 +19,9 @@ UNTIL_CLOSED = -1
 Such a body yields regularly, if only b"", so that the connection notices when either side is closing.
 """
 
+CHUNKED = -2
+"""The length of a body that is sent in chunks, so that the client can tell its end from a failure."""
+
 
 class HttpDisconnect(Exception):
     """The client disconnected or violated the protocol, so no response can be sent."""
@@ -69,6 +72,11 @@ class HttpResponse:
 
 
 HttpHandler = Callable[[HttpRequest], Awaitable[HttpResponse]]
+
+
+def is_navigation(request: HttpRequest) -> bool:
+    """Return True if a browser will show the response as a page. Some libraries also accept `text/html`."""
+    return "application/xhtml+xml" in request.headers.get("accept", "")
 
 
 def text_response(status: int, line: str) -> HttpResponse:

@@ -34,7 +34,7 @@ def test_every_route_yields_one_line(tmp_path):
             served.do(volume.snapshot, "then")
         routes = [(method, url) for method, url, _ in list_routes("abc")]
         assert all(any(url.endswith(action) for _, url in routes) for action in ACTIONS)
-        for number, (method, url) in enumerate([*routes, ("GET", "/login")]):
+        for number, (method, url) in enumerate([*routes, ("GET", "/result")]):
             for headers, key in (({"Authorization": None}, None), ({}, "root")):
                 headers["X-Forwarded-For"] = str(len(expected))
                 if method == "GET":

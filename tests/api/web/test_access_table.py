@@ -21,7 +21,10 @@ FOLDER_ROUTES = [
     ("POST", "@then/file?restore", "edit"), ("GET", "/?snapshot", "edit"), ("POST", "/?snapshot", "edit"),
     ("GET", "/?deleted", "read"), ("GET", "/file?versions", "read"), ("GET", "/file?version=null", "read"),
     ("GET", "/file?version=null&download", "read"), ("GET", "/file?version=null&restore", "edit"),
-    ("POST", "/file?version=null&restore", "edit"),
+    ("POST", "/file?version=null&restore", "edit"), ("GET", "/?download", "read"),
+    ("GET", "@then/?download", "read"), ("GET", "/?delete", "edit"), ("POST", "/?delete", "edit"),
+    ("GET", "/?restore", "edit"), ("POST", "/?restore", "edit"), ("POST", "/?undo", "edit"),
+    ("GET", "@then/?restore", "edit"), ("POST", "@then/?restore", "edit"),
 ]  # fmt: skip
 """The method, the URL relative to a folder, and the role that it requires."""
 
@@ -40,11 +43,13 @@ def list_routes(name: str):
             allowed -= {"prefix"} if "?snapshot" in route else set()
             yield method, f"/b/{bucket}{snapshot}/{folder}/{rest}", allowed
     yield "GET", "/", EVERYONE
+    yield "GET", "/?sort=used&find=a", EVERYONE
+    yield "GET", f"/b/{name}@then/?restore", EVERYONE - {"read", "prefix"}
     yield "GET", f"/b/{name}/?file=out%2Ffile", EVERYONE - {"prefix"}
     yield "GET", f"/b/{name}/in/?folder=out", EVERYONE - {"prefix"}
     yield "GET", "/new-bucket", EVERYONE - {"read"}
     yield "POST", "/new-bucket", EDITORS
-    for route in ("/", "/?states", "/file", "/file?download", "@then/file?open"):
+    for route in ("/", "/?states", "/file", "/file?download", "@then/file?open", "/?download", "/?find=f"):
         yield "GET", f"/t/{name}-tree{route}", {"admin"}
 
 
@@ -56,6 +61,8 @@ def build_body(admin, url: str, new_name: str) -> bytes:
         return form({}, lifetime="3600", origin="https://s3.test")
     if url.endswith(("?delete", "?restore", "&restore")):
         return form({}, confirmed=admin.get(url).all("input", name="confirmed")[0]["value"])
+    if "?undo" in url:
+        return form({})
     return form({}, name=new_name)
 
 
@@ -96,16 +103,30 @@ def test_routes_admit_exactly_the_entitled_keys(served, editor, name, kind):
         before, url = served.do(fetch_state), named_url
         if kind == "prefix":
             url = url.replace("@then", f"@{served.time_of(buckets[0], 'then')}")
+        if url.endswith("/?undo") and kind in allowed:
+            folder = url.removesuffix("?undo")
+            url = client.confirm(client.get(f"{folder}?delete")).all("form", id="undo")[0]["action"]
+            before = served.do(fetch_state)
+        elif method == "POST" and url.endswith("/?restore"):  # There must be something to restore.
+            bucket, folder = buckets["-other" in url], url.split("/")[3]
+            served.do(bucket.delete_many, [f"{folder}/file"])
+            before = served.do(fetch_state)
+        elif method == "POST" and url.endswith("/?delete"):
+            served.do(buckets["-other" in url].put, f"{url.split('/')[3]}/file", b"4")
+            before = served.do(fetch_state)
         if method == "GET":
             status = client.get(url, headers).status
         else:
-            status = client.post(url, build_body(editor, named_url, f"{name}-{number}"), headers).status
+            body = build_body(editor, named_url, f"{name}-{number}")
+            status = client.post(url, body, headers).status
         assert status in ((200, 303) if kind in allowed else (401,) if kind == "no-key" else (403,)), (
             method,
             url,
         )
         changes = kind in allowed and method == "POST" and "?share" not in url
         assert (served.do(fetch_state) != before) == changes, (method, url)
+        if named_url.endswith("/?restore") and method == "POST":
+            served.do(buckets["-other" in url].put, f"{url.split('/')[3]}/file", b"4")
 
 
 @pytest.mark.parametrize("page_names", [1, 2, 200])
@@ -127,6 +148,7 @@ def test_prefix_key_lists_only_its_prefixes(served, name, monkeypatch, page_name
         assert sorted(files) == [root + file for file in own]
         for query in (
             "?find=S",
+            "?download",
             "?find=a/",
             "a/?find=lo",
             "a/?find=c/",

@@ -9,7 +9,7 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 
 from blockstore.errors import InvalidRequest
-from blockstore.gateway.web import actions
+from blockstore.gateway.web import file_actions
 from blockstore.gateway.web.presigning import S3Location, normalize_origin
 from blockstore.gateway.web.urls import WebPath
 from tests.support.web.harness import ODD_NAMES, form
@@ -76,7 +76,7 @@ def test_version_that_was_not_shown_survives(served, editor, name, monkeypatch, 
     served.do(bucket.snapshot, "then")
     served.do(*((bucket.delete, "a") if action == "undelete" else (bucket.put, "a", b"shown")))
     page = editor.get(f"/b/{name}/a?delete" if action == "delete" else f"/b/{name}@then/a?restore")
-    fetch_change = actions.fetch_change
+    fetch_change = file_actions.fetch_change
 
     async def fetch_then_overwrite(*arguments):
         change = await fetch_change(*arguments)
@@ -84,7 +84,7 @@ def test_version_that_was_not_shown_survives(served, editor, name, monkeypatch, 
         return change
 
     if is_race:
-        monkeypatch.setattr(actions, "fetch_change", fetch_then_overwrite)
+        monkeypatch.setattr(file_actions, "fetch_change", fetch_then_overwrite)
     else:
         served.do(bucket.put, "a", b"newer")
     assert editor.confirm(page).status == 409
@@ -151,7 +151,11 @@ def test_buckets_and_snapshots_are_created_once(served, editor, name, url, creat
     page = editor.get(url.format(name))
     assert editor.confirm(page, name=f"{name}-2").headers["Location"] == created.format(name)
     assert editor.get(created.format(name)).status == 200
-    assert editor.confirm(page, name=f"{name}-2").status == 409
+    assert editor.confirm(page, name=f"{name}-2").headers["Location"] == created.format(name)
+    taken = editor.confirm(editor.get(url.format(name)), name=f"{name}-2")
+    assert taken.status == 409
+    assert taken.all("p", id="error")
+    assert taken.all("input", name="name", value=f"{name}-2")
     assert [editor.confirm(page, name=bad).status for bad in ("", "a/b", "a\r\nb")] == [400] * 3
 
 

@@ -36,7 +36,7 @@ def test_overview_shows_entire_store(served):
     assert "/b/photos/" in page.links("bucket")
     for phrase in ("All data is", "Node 1", "Disk 1", "home", "20.0 GiB", "daily=7", "daily at 02:30"):
         assert phrase in page.text
-    assert len(page.all("meter")) == 1
+    assert len(page.all("meter")) == 2
 
 
 def test_overview_tolerates_unavailable_owner(served, editor, name, monkeypatch):
@@ -44,8 +44,10 @@ def test_overview_tolerates_unavailable_owner(served, editor, name, monkeypatch)
         raise Unavailable("Nobody answers.")
 
     served.bucket(name)
-    monkeypatch.setattr("blockstore.gateway.web.overview_data.fetch_snapshots", fail)
-    assert f"/b/{name}/" in editor.get("/").links("bucket")
+    monkeypatch.setattr("blockstore.gateway.web.overview_data._fetch_stats", fail)
+    page = editor.get("/")
+    assert f"/b/{name}/" in page.links("bucket")
+    assert "figures are late" in page.text
 
 
 def test_every_name_is_reached_by_links(served, editor, name, monkeypatch):
@@ -60,10 +62,10 @@ def test_large_folder_is_paginated_and_searchable(served, editor, name):
     first = editor.get(f"/b/{name}/f/")
     assert len(first.links("file")) == browsing.PAGE_NAMES
     assert len(set(walk(editor, f"/b/{name}/f/"))) == 450
-    assert editor.get(f"/b/{name}/f/?find=44").links("file") == [f"/b/{name}/f/44{n}" for n in range(10)]
-    no_match = editor.get(f"/b/{name}/f/?find=9")
+    assert editor.get(f"/b/{name}/f/?find=99").links("file") == [f"/b/{name}/f/{n}99" for n in range(4)]
+    no_match = editor.get(f"/b/{name}/f/?find=f")
     assert not no_match.links("file")
-    assert "“9”" in no_match.text
+    assert "“f”" in no_match.text
 
 
 def test_folder_marker_is_not_listed_as_file(served, editor, name):

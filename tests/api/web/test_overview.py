@@ -13,12 +13,16 @@ from blockstore.codec.messages import (
     BackupScheduleView,
     BackupView,
     ClassStatus,
+    Event,
     Fact,
+    LimitView,
+    LoadMinute,
     MirrorReport,
     MirrorView,
     NodeStatus,
     ScheduleView,
     Status,
+    VolumeView,
 )
 from blockstore.errors import Unavailable
 from blockstore.gateway.objects.bucket_settings import BucketSettingsCache
@@ -26,7 +30,9 @@ from blockstore.gateway.objects.buckets import BucketCache
 from blockstore.gateway.objects.public_access import POLICY_SETTING, PublicAccess
 from blockstore.gateway.web.hidden_trees import hide_trees
 from blockstore.gateway.web.layout import render_page, shown
-from blockstore.gateway.web.overview_page import Overview, OverviewStats, overview_page
+from blockstore.gateway.web.load_plots import plot_load
+from blockstore.gateway.web.overview_page import Overview, overview_page
+from blockstore.gateway.web.volume_rows import OverviewStats
 from blockstore.ids import GiB
 from tests.support.web.harness import PUBLIC
 
@@ -98,9 +104,8 @@ def test_offline_node_and_suspect_disk_are_shown():
     node = NodeStatus(3, False, True, 1, "tcp://n3:7440", ("<hall>",), ((7, 4 * GiB, GiB, "suspect"),))
     check = Fact("node-down", "warning", "Node 3 is out.", 0.0, "A copy is missing.", "", "Start it.")
     text = render_overview_text(nodes=(node,), facts=(check,), severity=1)
-    assert text.startswith(
-        "Degraded All data is readable. warning Node 3 is out. A copy is missing. Start it."
-    )
+    assert text.startswith("Degraded As of 2026-03-0")
+    assert "All data is readable. warning Node 3 is out. A copy is missing. Start it." in text
     assert "Node 3 offline tcp://n3:7440 · &lt;hall&gt; Disk 7 suspect 1.0 GiB of 4.0 GiB" in text
 
 
@@ -202,6 +207,82 @@ def test_public_buckets_are_marked(served, editor, name, monkeypatch):
 def test_disk_classes_are_shown():
     node = NodeStatus(1, True, True, 1, "", (), ((7, 4 * GiB, GiB, "active"),), disk_classes=((7, "hdd"),))
     text = render_overview_text(nodes=(node,), classes=(ClassStatus("hdd", 1, 4 * GiB, GiB, 0, True),))
-    assert "Disk classes hdd full 1.0 GiB of 4.0 GiB" in text
+    assert "Space hdd full 1.0 GiB of 4.0 GiB used" in text
     assert "Disk 7 (hdd) 1.0 GiB of 4.0 GiB" in text
-    assert "Disk classes" not in render_overview_text()
+
+
+def render(status: Status, **fields) -> str:
+    page = overview_page(hide_trees(Overview(status, (), (), {}, **fields), {"home"}), NOW)
+    return " ".join(re.sub("<[^>]*>", " ", render_page(page, None, NOW).decode()).split())
+
+
+def test_repeated_checks_are_grouped_and_unreadable_volumes_marked():
+    node = NodeStatus(1, False, True, 1, "", (), ())
+    volumes = tuple(VolumeView(number, f"b{number:03}", "bucket", "copies:3", 1, 1) for number in range(105))
+    checks = tuple(
+        Fact("no-owner", "warning", f"Bucket {each.name!r} waits.", 0.0, "", "", "", each.name)
+        for each in volumes
+    )
+    text = render(Status("c", 1, 1, 1, (node,), volumes, checks, "Bad.", 2, unreadable=(104,)))
+    assert "Bucket &#39;b000&#39; waits. And 104 more like it." in text
+    assert text.count("waits.") == 11
+    assert "Snapshots b104 cannot be read no owner copies:3 its node is offline b000 no owner" in text
+    assert "Show all 105" in text
+
+
+@pytest.mark.parametrize(
+    ("sentence", "muted_until", "verdict"),
+    [
+        ("All data is fully redundant.", None, "Healthy"),
+        ("There is no redundancy: one disk failure can lose data.", None, "Running with limited protection"),
+        ("Node 3 is down.", NOW + 1, "Warnings muted"),
+    ],
+)
+def test_banner_says_healthy_only_without_a_warning(sentence, muted_until, verdict):
+    checks = (
+        (Fact("node-down", "warning", "", 0.0, "", "", "", muted_until=muted_until),) if muted_until else ()
+    )
+    assert f"{verdict} As of" in render(Status("c", 1, 1, 1, (), (), checks, sentence, 0))
+
+
+def test_limits_and_events_are_shown_without_hidden_trees():
+    limits = (
+        LimitView("team-*", 2 * GiB, 5, GiB, 3, True, True),
+        LimitView("home", GiB, None, 0, 1, False, True),
+    )
+    events = [Event(1, NOW, 1, "node-down", "Node 3 is down."), Event(2, NOW, 1, "volume-created", "home")]
+    text = render(
+        Status("c", 1, 1, 1, (), (), (), "Data in file tree 'home' is", 2, limits=limits), events=events
+    )
+    assert "team-* reached 1.0 GiB of 2.0 GiB · 3 of 5 volumes" in text
+    assert "Node 3 is down." in text
+    assert "home" not in text
+
+
+def test_plots_sum_the_nodes_within_the_last_hour():
+    minute = int(NOW // 60) - 1
+    minutes = [LoadMinute(minute, 600, 60 * 1024, 0, 1.2)] * 2 + [LoadMinute(minute - 60, 10**9, 0, 0, 0.0)]
+    requests, traffic, latency = plot_load(minutes, NOW)
+    assert (requests.peak, traffic.peak, latency.peak) == ("20/s", "2.0 KiB/s", "2 ms")
+    assert requests.lines[""].endswith("V100h1V0h1V100h1")
+
+
+def test_volumes_show_their_usage_and_are_sorted_and_filtered(served, name):
+    admin = served.login(name, "admin")
+    for suffix, size in (("a", 10), ("b", 3_000)):
+        served.bucket(f"{name}-{suffix}", {"x": bytes(size)})
+    served.do(served.do(served.store.create_file_tree, f"{name}-tree").write, "/f", bytes(3 * 2**20))
+    served.do(
+        served.do(served.store.create_block_device, f"{name}-vm", 500 * GiB).write, 0, b"x" * 20 * 2**20
+    )
+    page = admin.get(f"/?find={name.upper()}-")
+    assert page.links("bucket") == [f"/b/{name}-a/", f"/b/{name}-b/"]
+    assert re.search(r"-tree\s+\S+\s+3\.0 MiB", page.text)
+    assert re.search(r"-vm\s+\S+\s+500 GiB\s+20\.0 MiB", page.text)
+    assert "of the usable" in page.text
+    assert not re.search(r"Requests\s+peak 0/s", page.text)
+    assert page.all("meta", **{"http-equiv": "refresh"})
+    paused = admin.get(f"/?find={name}-&sort=used&paused")
+    assert paused.links("bucket") == page.links("bucket")[::-1]
+    assert not paused.all("meta", **{"http-equiv": "refresh"})
+    assert admin.get("/?sort=color").status == 400

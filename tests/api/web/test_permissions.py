@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from blockstore.errors import Unavailable
+from tests.support.web.harness import BROWSER_ACCEPT, FORM, WebUiClient, form
 
 
 def test_nothing_is_shown_without_the_right_secret(served, editor, name):
@@ -113,9 +114,28 @@ def test_security_headers_prevent_script_execution(served, editor, name):
     assert "frame-ancestors 'none'" in editor.get(f"/b/{name}/").headers["Content-Security-Policy"]
 
 
-def test_switching_keys_rejects_previous_key(served, editor):
-    (link,) = [
-        anchor["href"] for anchor in editor.get("/nowhere").all("a") if anchor["href"].startswith("/login")
-    ]
-    assert editor.get(link).status == 401
-    assert served.login("next", "read").get(link).headers["Location"] == "/"
+def test_logout_refuses_every_login_but_the_placeholder(served, editor):
+    location = editor.get("/logout").headers["Location"]
+    assert location == f"//-:-@127.0.0.1:{served.port}/logout?forget"
+    assert editor.get("/logout?forget").status == 401
+    nobody = WebUiClient(served, "-", "-")
+    assert nobody.get("/logout?forget").headers["Location"] == f"//127.0.0.1:{served.port}/logout?done"
+    assert nobody.get("/").status == 401
+    assert editor.get("/logout", {"Host": "a/b@c"}).status == 401
+
+
+def test_results_and_undo_belong_to_their_key_and_path(served, editor, name):
+    bucket = served.bucket(name, {"a": b"1", "b": b"2"})
+    token = editor.get(f"/b/{name}/a?delete").all("input", name="confirmed")[0]["value"]
+    headers = {"Content-Type": FORM, "Origin": served.origin, "Accept": BROWSER_ACCEPT}
+    result = editor.ask("POST", f"/b/{name}/a?delete", headers, form({}, confirmed=token)).headers["Location"]
+    other, page = served.login(name, "admin"), editor.get(result)
+    assert other.get(result).status == other.undo(page).status == 403
+    assert [editor.get(url).status for url in (result[:-5], "/result", "/result?page=%FF")] == [403] * 3
+    url = page.all("form", id="undo")[0]["action"]
+    assert editor.submit(url.replace("/a?", "/b?")).status == 403
+    assert editor.get(url).status == 404
+    assert served.contents(bucket) == {"b": b"2"}
+    served.do(served.store.delete_bucket, name)
+    served.bucket(name)
+    assert editor.undo(page).status == 403

@@ -10,14 +10,14 @@ from importlib import resources
 import jinja2
 import pytest
 
-from blockstore.gateway.web.folder_page import UploadOutcome, outcomes_page
 from blockstore.gateway.web.layout import WebPage, render_page
+from blockstore.gateway.web.upload_page import UploadOutcome, upload_page
 from blockstore.gateway.web.urls import WebPath
 
 
 def test_names_and_messages_show_markup_and_invisible_characters_as_text():
     text = "<script>\x1b\u202e\udcff{{ 1 }}"
-    page = outcomes_page(WebPath("photos"), [UploadOutcome(text, 400, error=f"{text} `{text}`")])
+    page = upload_page(WebPath("photos"), [UploadOutcome(text, 400, error=f"{text} `{text}`")])
     html = render_page(page, None, 0).decode()
     escaped = r"&lt;script&gt;\x1b\u202e\udcff{{ 1 }}"
     assert html.count(escaped) == 3

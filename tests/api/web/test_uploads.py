@@ -22,7 +22,7 @@ from tests.support.web.harness import BOUNDARY, END, FORM, form, part_header
 
 def test_several_files_arrive_under_their_names(served, editor, name):
     bucket = served.bucket(name)
-    names = ["a.txt", "Grüße 100%+#?.txt", 'say "no"; name=x', "line\r\nbreak", "C:\\\\back\\", ".."]
+    names = ["a.txt", "Grüße 100%+#?.txt", 'say "no"; name=x', "line\r\nbreak", "C:\\\\back\\", "..."]
     files = {file_name: file_name.encode() for file_name in names} | {"empty": b""}
     page = editor.upload(f"/b/{name}/d/", files, into="/new/")
     assert page.status == 200
@@ -108,7 +108,6 @@ def test_store_error_is_reported_for_each_file(served, editor, name, monkeypatch
 
     served.bucket(name)
     monkeypatch.setattr(uploading, "write_object", fail)
-    monkeypatch.setattr("blockstore.gateway.web.routes.fetch_folder", fail)
     page = editor.upload(f"/b/{name}/", {"one": bytes(2 * MiB), "two": b"2"})
     assert page.status == status
     assert page.text.count(str(error)) == 2
@@ -185,3 +184,47 @@ def test_demoted_bucket_explains_the_refusal_to_a_limited_key(served, name):
     page = served.login(name, "edit", buckets=[name]).upload(f"/b/{name}/", {"file": b"1"})
     assert page.status == 403
     assert "primary site" in page.text
+
+
+@pytest.mark.parametrize("bad", ["..", "./x", "a//b", "a/../b"])
+def test_names_that_no_directory_can_hold_are_refused(served, editor, name, bad):
+    bucket = served.bucket(name)
+    page = editor.upload(f"/b/{name}/", {"a": bytes(2 * MiB)}, into=bad, replace="on")
+    assert page.status == 400
+    assert page.all("input", name="into", value=bad)
+    assert "checked" in page.all("input", name="replace")[0]
+    assert editor.upload(f"/b/{name}/", {bad: b"", "folder/good": b""}).status == 400
+    assert list(served.contents(bucket)) == ["folder/good"]
+
+
+def test_repeated_upload_succeeds_only_for_the_same_content(served, editor, name, monkeypatch):
+    bucket, write_object = served.bucket(name), uploading.write_object
+    for _ in range(2):
+        assert "Uploaded 2 files" in editor.upload(f"/b/{name}/", {"a": b"one", "b": bytes(2 * MiB)}).text
+    assert editor.upload(f"/b/{name}/", {"a": b"two"}).status == 409
+
+    async def second(*arguments, **options):
+        await bucket.put("raced", b"same")
+        return await write_object(*arguments, **options)
+
+    monkeypatch.setattr(uploading, "write_object", second)
+    assert editor.upload(f"/b/{name}/", {"raced": b"same"}).status == 200
+
+
+def test_result_of_many_files_fits_a_url_and_lists_problems_first(served, editor, name):
+    names = [random.Random(number).randbytes(100).hex() for number in range(120)]
+    served.bucket(name, {names[-1]: b"old"})
+    page = editor.upload(f"/b/{name}/", dict.fromkeys(names, b""))
+    assert "Uploaded 119 of 120 files" in page.text
+    assert names[-1] in page.text
+    assert "more files" in page.text
+
+
+def test_script_gets_the_status_without_a_redirect(served, editor, name):
+    served.bucket(name, {"a": b"old"})
+    assert (
+        editor.ask(
+            "POST", f"/b/{name}/", {"Content-Type": FORM, "Origin": served.origin}, form({"a": b""})
+        ).status
+        == 409
+    )

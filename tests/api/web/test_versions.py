@@ -19,7 +19,8 @@ def test_deleted_file_is_found_downloaded_and_restored(served, editor, name, mon
     served.do(bucket.put, file, large)
     question = editor.get(f"/b/{name}/?file={file}&delete")
     assert not question.all("p", id="loss")
-    undo = editor.confirm(question).links("button")[-1]
+    undo = f"/b/{name}/?file={file}&version={served.do(bucket.version_info, file).id}&restore"
+    editor.confirm(question)
     marker = served.do(bucket.version_info, file).id
     assert editor.get(f"/b/{name}/?file={file}&version={marker}&download").status == 404
     folder = editor.get(f"/b/{name}/")

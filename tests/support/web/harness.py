@@ -21,6 +21,8 @@ from tests.support.s3.snapshots import time_name
 BOUNDARY = "----FormBoundary7MA4YWxkTrZu0gW"
 FORM = f"multipart/form-data; boundary={BOUNDARY}"
 
+BROWSER_ACCEPT = "text/html,application/xhtml+xml,*/*;q=0.8"
+
 PUBLIC = "downloads"
 """The bucket that the gateway serves with `--public`."""
 
@@ -126,12 +128,17 @@ class WebUiClient:
         return self.ask("GET", address, headers)
 
     def post(self, address: str, body, headers=None) -> WebUiResponse:
+        """Send a form as a browser does, and follow the redirect to its result."""
         own = {
             "Content-Type": FORM,
             "Origin": self.server.origin,
             "Sec-Fetch-Site": "same-origin",
+            "Accept": BROWSER_ACCEPT,
         }
-        return self.ask("POST", address, own | (headers or {}), body)
+        response = self.ask("POST", address, own | (headers or {}), body)
+        location = response.headers.get("Location", "")
+        assert len(location) < 8_000
+        return self.get(location) if location.startswith("/result?") or "share=" in location else response
 
     def submit(self, address: str, headers=None, **fields: str) -> WebUiResponse:
         return self.post(address, form({}, **fields), headers)
@@ -139,8 +146,13 @@ class WebUiClient:
     def confirm(self, page: WebUiResponse, **fields: str) -> WebUiResponse:
         """Submit the form of a confirmation page."""
         (target,) = page.all("form", method="post")
-        prefilled = {field["name"]: field.get("value", "") for field in page.all("input")}
+        sent = [field for field in page.all("input") if field["type"] != "checkbox" or "checked" in field]
+        prefilled = {field["name"]: field.get("value", "on") for field in sent}
         return self.submit(target["action"], **prefilled | fields)
+
+    def undo(self, result: WebUiResponse) -> WebUiResponse:
+        (button,) = result.all("form", id="undo")
+        return self.submit(button["action"])
 
     def upload(self, address: str, files: dict[str, bytes], headers=None, **fields: str) -> WebUiResponse:
         return self.post(address, form(files, **fields), headers)

@@ -96,7 +96,7 @@ PURE_MODULES = {
     "control/relay": "*",
     "control/state": "*",
     "control/transactions": "*",
-    "daemon": "credential_use",
+    "daemon": "credential_use load_history",
     "daemon/setup": "addresses",
     "expiry": "due forecast results rules undo_log versions",
     "gateway/csi": "exchange node",
@@ -108,7 +108,8 @@ PURE_MODULES = {
     "gateway/s3/auth": "authorization post_policy signature",
     "gateway/s3/buckets": "cors_rules lifecycle_rules notification_rules",
     "gateway/s3/multipart": "checksums",
-    "gateway/web": "hidden_trees presigning request_records viewer",
+    "gateway/web": "banner hidden_trees load_plots logout paging presigning previews request_records seals "
+    "upload_page viewer volume_rows",
     "migration": "reconciliation results stages",
     "mirroring": "status",
     "mirroring/copying": "continuity cycle plan retention snapshots versions window",

@@ -22,7 +22,7 @@ from functools import lru_cache
 from typing import Final
 from urllib.parse import quote, unquote_to_bytes
 
-from blockstore.gateway.s3.errors import S3Error
+from blockstore.gateway.s3.errors import EXPIRED, S3Error
 from blockstore.gateway.s3.objects.headers import as_bytes
 from blockstore.gateway.s3.xml_documents import iso_date
 from blockstore.runtime.http.messages import HttpRequest
@@ -175,14 +175,18 @@ class SignatureV2:
         return expires
 
 
-def presign_get(host: str, path: str, key: str, secret: str, lifetime_seconds: int, now: float) -> str:
-    """Return the query of a presigned GET for the canonically encoded `path`."""
+def presign_get(
+    host: str, path: str, key: str, secret: str, lifetime_seconds: int, now: float, content_type: str = ""
+) -> str:
+    """Return the query of a presigned GET for the canonically encoded `path`, optionally with its type."""
     date = time.strftime(_DATE_FORM, time.gmtime(now))
     scope = f"{date[:8]}/us-east-1/s3/aws4_request"
     query = (
         f"X-Amz-Algorithm={ALGORITHM}&X-Amz-Credential={quote(f'{key}/{scope}', safe='')}"
         f"&X-Amz-Date={date}&X-Amz-Expires={lifetime_seconds}&X-Amz-SignedHeaders=host"
     )
+    if content_type:
+        query += f"&response-content-type={quote(content_type, safe='')}"
     digest = hashlib.sha256(f"GET\n{path}\n{query}\nhost:{host}\n\nhost\n{UNSIGNED}".encode()).hexdigest()
     signature = _mac(_signing_key(secret, scope), f"{ALGORITHM}\n{date}\n{scope}\n{digest}").hex()
     return f"{query}&X-Amz-Signature={signature}"
@@ -421,7 +425,7 @@ def _does_not_match(detail: str = "") -> S3Error:
 
 def _expired() -> S3Error:
     """Build the AccessDenied error for an expired request."""
-    return S3Error("AccessDenied", "Request has expired")
+    return S3Error("AccessDenied", EXPIRED)
 
 
 def _version_4_required() -> S3Error:

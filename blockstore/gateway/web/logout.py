@@ -1,0 +1,41 @@
+"""Making a browser forget its Basic login. This module does no I/O.
+
+A browser keeps one login for each host, and replaces it only after a refusal. It is therefore sent to a URL
+that contains a placeholder login, and refused until it presents that. Its next page then asks for a key,
+which may be the same as before.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from blockstore.gateway.web import error_pages, security
+from blockstore.gateway.web.error_pages import RouteResult
+from blockstore.gateway.web.layout import WebPage
+from blockstore.gateway.web.urls import parse_query
+from blockstore.runtime.http.messages import HttpRequest, HttpResponse
+
+LOGOUT_PATH: Final = b"/logout"
+PLACEHOLDER: Final = "-"
+"""No access key can have this name."""
+
+_HOST: Final = re.compile(r"[A-Za-z0-9._:\[\]-]{1,260}")
+_FORGET_PAGES: Final = {"Clear-Site-Data": '"cache"'}
+"""Back would otherwise show pages from the browser's memory."""
+
+
+def log_out(request: HttpRequest) -> RouteResult:
+    """Take the next step. With `switch` in the query, the last one asks for a key."""
+    query, host = parse_query(request.query), request.headers.get("host", "")
+    if "done" in query:
+        return WebPage("Logged out", "logged_out.html", {})
+    if not _HOST.fullmatch(host):
+        return error_pages.LOG_IN
+    if security.parse_basic_auth(request.headers) == (PLACEHOLDER, PLACEHOLDER):
+        target = f"//{host}/" if "switch" in query else f"//{host}/logout?done"
+        return HttpResponse(303, {"Location": target, **_FORGET_PAGES})
+    if "forget" in query:
+        return error_pages.LOG_IN
+    target = f"//{PLACEHOLDER}:{PLACEHOLDER}@{host}/logout?forget{'&switch' * ('switch' in query)}"
+    return HttpResponse(303, {"Location": target, **_FORGET_PAGES})
