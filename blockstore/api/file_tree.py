@@ -101,9 +101,11 @@ class FileTree(UndoableVolume["FileTree"], QuotaVolume["FileTree"]):
     def _check_watchable(self) -> None:
         check_live(self._record)
 
-    def _new_reversal(self, timeout: TimeLimit) -> NewReversal:
+    def _new_reversal(self, timeout: TimeLimit, *, even_deleted: bool) -> NewReversal:
         folders: dict[int, int] = {}
-        return lambda log, on_restored: TreeReversal(self._context, folders, log, on_restored, timeout)
+        return lambda log, on_restored: TreeReversal(
+            self._context, folders, log, on_restored, timeout, even_deleted=even_deleted
+        )
 
     def _for_user(self, who: PosixUser | None) -> FileTree:
         """Make this new handle show what a mount shows to `who`, if given, and return it."""

@@ -13,7 +13,7 @@ from blockstore.errors import NotFound, PreconditionFailed
 from blockstore.models.bucket import is_missing_object
 from blockstore.models.object_time import is_same_write
 from blockstore.undo.log_reader import LoggedChange
-from blockstore.undo.reversal import CHANGED_SINCE, TAKEN_SINCE, Deferred, Reversal
+from blockstore.undo.reversal import CHANGED_SINCE, DELETED_SINCE, TAKEN_SINCE, Deferred, Reversal
 
 KEYS_PER_LOOKUP: Final = 50
 """The metadata of this many objects fits a response."""
@@ -71,6 +71,8 @@ class BucketReversal(Reversal):
             return f"it stays, because its old name {change.source.decode(errors='replace')!r} is not back"
         if _holds(current, change.left):
             return ""
+        if current is None:
+            return "" if self._even_deleted else DELETED_SINCE
         return TAKEN_SINCE if change.left is None else CHANGED_SINCE
 
     async def _try_commit(self, mutations: Sequence[KeyMutation]) -> bool:

@@ -154,7 +154,7 @@ async def undo_commands(
     result = UndoResult(commands, n_restored, tuple(conflicts))
     if conflicts:
         (name, reason), more = conflicts[0], f" and {len(conflicts) - 1:,} more" * (len(conflicts) > 1)
-        error = UndoIncomplete(f"Could not bring back {name!r} ({reason}){more}. {n_restored:,} are back.")
+        error = UndoIncomplete(f"Could not bring back {name!r} ({reason}){more}. Restored: {n_restored:,}.")
         error.result = result
         raise error
     return result

@@ -16,7 +16,8 @@ from blockstore.config import BATCH_BYTES_MAX
 from blockstore.undo.log_reader import CommandReader, LoggedChange
 
 CHANGES_PER_COMMIT: Final = 250
-CHANGED_SINCE: Final = "it was changed or deleted after the command"
+CHANGED_SINCE: Final = "it was changed after the command"
+DELETED_SINCE: Final = "it was deleted or moved after the command"
 TAKEN_SINCE: Final = "something else has this name now"
 
 type Deferred = tuple[LoggedChange, str]
@@ -32,7 +33,10 @@ class Reversal:
         log: CommandReader,
         on_restored: Callable[[int], object],
         timeout: TimeLimit,
+        *,
+        even_deleted: bool,
     ) -> None:
+        self._even_deleted = even_deleted
         self._session, self._log, self._on_restored, self._timeout = session, log, on_restored, timeout
         self._waiting: dict[bytes, Deferred] = {}
         """The changes that are not reverted yet, by the key of their entry."""

@@ -8,9 +8,11 @@ a new number, because a mount may still hold the removed one. Its data is copied
 from __future__ import annotations
 
 import os
+import stat
 import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from itertools import batched
 from typing import Final, NamedTuple, override
 
@@ -30,15 +32,19 @@ from blockstore.models.tree import (
 from blockstore.models.tree_batch import TreeBatch
 from blockstore.models.tree_rules import TreeTransaction, drop_link
 from blockstore.trees.context import TreeContext, allocate_number, apply_change
+from blockstore.trees.metadata import stat_path
+from blockstore.trees.namespace import make_directory
 from blockstore.trees.storage import drop_spans
 from blockstore.undo.log_reader import CommandReader, LoggedChange
-from blockstore.undo.reversal import CHANGED_SINCE, TAKEN_SINCE, Deferred, Reversal
+from blockstore.undo.reversal import CHANGED_SINCE, DELETED_SINCE, TAKEN_SINCE, Deferred, Reversal
 from blockstore.undo.tree_parts import restore_parts
 from blockstore.undo.tree_paths import PathFinder
 
 NAMES_PER_COMMIT: Final = 70
 """Each may need a condition for its directory and one for a link count, and has up to 8 KiB of attributes."""
 NO_DIRECTORY: Final = "its directory is not there"
+OTHER_ACCESS: Final = "a directory with another owner or other permissions has this name now"
+STAND_IN_PREFIX: Final = "undo-"
 
 
 class _Live(NamedTuple):
@@ -70,9 +76,11 @@ class TreeReversal(Reversal):
         log: CommandReader,
         on_restored: Callable[[int], object],
         timeout: TimeLimit,
+        *,
+        even_deleted: bool,
     ) -> None:
         """`folders` has the new directories that stand in for removed ones. The undo adds to it."""
-        super().__init__(tree.session, log, on_restored, timeout)
+        super().__init__(tree.session, log, on_restored, timeout, even_deleted=even_deleted)
         self._tree, self._folders = tree, folders
         self._removed: dict[int, LoggedChange] = {}  # The inodes that had keys of their own.
         self._directories: dict[int, LoggedChange] = {}  # The entries of those that are directories.
@@ -96,6 +104,9 @@ class TreeReversal(Reversal):
         await self._run_passes(b"e", lambda change: not _is_directory(change))
         await self._revert_in_groups(replaced)
         await self._retry_waiting()
+        if self._even_deleted and await self._replace_lost_directories([*blocked, *self._waiting.values()]):
+            blocked = await self._restore_directories()
+            await self._retry_waiting()
         paths = PathFinder(
             self._tree, {ino: each.key for ino, each in self._directories.items()}, self._timeout
         )
@@ -164,6 +175,22 @@ class TreeReversal(Reversal):
             level = [each for change in level for each in children.pop(_old_inode(change).ino, ())]
         return blocked
 
+    async def _replace_lost_directories(self, conflicts: Sequence[Deferred]) -> bool:
+        """Provide a stand-in for each directory that others have removed, and return True if there is any.
+
+        Its path and permissions are unknown, so only its owner may enter it.
+        """
+        parents = {_parent_of(change.key) for change, reason in conflicts if reason == NO_DIRECTORY}
+        tree, lost = self._tree, parents - self._directories.keys()
+        for ino in sorted(lost):
+            path = f"/{STAND_IN_PREFIX}{ino}"
+            with suppress(FileExistsError):
+                await make_directory(tree, path, 0o700, self._timeout, parents=False, exist_ok=False)
+            status = await stat_path(tree, path, self._timeout, follow_symlinks=False)
+            if (status.st_mode & ~stat.S_ISGID, status.st_uid) == (stat.S_IFDIR | 0o700, tree.who.uid):
+                self._folders[ino] = status.st_ino
+        return bool(lost)
+
     async def _restore_level(self, changes: Sequence[LoggedChange]) -> list[Deferred]:
         blocked, created = list[Deferred](), set[bytes]()
 
@@ -183,7 +210,9 @@ class TreeReversal(Reversal):
                     blocked.append((change, NO_DIRECTORY))
                 elif existing is not None and _access_of(existing.inode) == _access_of(inode):
                     self._folders[ino] = existing.inode.ino
-                elif key in live or key in created:  # Other permissions could expose the files.
+                elif existing is not None and existing.inode.is_directory:  # It could expose the files.
+                    blocked.append((change, OTHER_ACCESS))
+                elif key in live or key in created:
                     blocked.append((change, TAKEN_SINCE))
                 else:
                     batch.create(_parent_of(key), key[9:], inode._replace(ctime=now))
@@ -255,7 +284,10 @@ class TreeReversal(Reversal):
             return NO_DIRECTORY
         if change.left is None and key in plan.live:
             return TAKEN_SINCE
-        if change.left is not None and (current is None or not _holds(current, change.left)):
+        if change.left is not None and key.startswith(b"e") and key not in plan.live:
+            if not self._even_deleted:
+                return DELETED_SINCE
+        elif change.left is not None and (current is None or not _holds(current, change.left)):
             return CHANGED_SINCE
         if old.is_elsewhere and inode_key(old.ino) not in plan.live:
             if old.ino not in self._removed:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from datetime import date, datetime, timedelta
@@ -57,7 +58,7 @@ class Undoable:
                 name for name, terms in self._terms.items() if name in self._unknown and not terms.refusal
             }
         for name in sorted(kept):
-            print_notice(f"To get back what was deleted or replaced so far: blockstore undo {name}")
+            print_notice(f"To get back what was deleted or replaced so far: {format_undo(name)}")
 
     def admit(self, volume: Bucket | FileTree) -> None:
         """Learn whether the changes of a blocking volume will be undoable, for `confirm`."""
@@ -129,16 +130,15 @@ class Undoable:
         `has_destroyed` says that it has deleted or replaced something, which otherwise only an undoable
         command can tell. A move says nothing unless it has replaced something.
         """
-        text = ""
+        text, has_replaced = "", any(command.replaced for command in self._outcomes.values())
         for name, terms in self._terms.items():
             if (command := self._outcomes.get(name)) is not None:
                 text += (
-                    _describe_outcome(name, command, is_move=is_move)
-                    if command.replaced or not is_move
-                    else ""
+                    _describe_outcome(name, command, is_move=is_move) if has_replaced or not is_move else ""
                 )
-            elif has_destroyed and terms.refusal and not terms.keeps_versions:
-                text += f" This cannot be undone, because {terms.refusal}."
+            elif terms.refusal and not terms.keeps_versions:
+                what = "This" if has_destroyed else "Any replacement"
+                text += f" {what} cannot be undone, because {terms.refusal}."
         return text.replace("\n ", "\n").rstrip("\n")
 
 
@@ -149,10 +149,17 @@ def _describe_outcome(volume: str, command: UndoableCommand, *, is_move: bool) -
     what = "them" if command.deleted + command.replaced > 1 else "it"
     if command.replaced:
         what = "what was deleted or replaced" if command.deleted and not is_move else "what was replaced"
-    text = f" To get {what} back until {format_expiry(command.expires)}: blockstore undo {volume}"
+    text = f" To get {what} back until {format_expiry(command.expires)}: {format_undo(volume)}"
     if command.bytes >= NOTABLE_BYTES and settings().is_embedded():
-        text += f"\nTo free the space now: blockstore undo {volume} {command.id} --discard"
+        text += f"\nTo free the space now: {format_undo(volume)} {command.id} --discard"
     return f"{text}\n"
+
+
+def format_undo(volume: str) -> str:
+    """Return the command that undoes in a volume of the same store."""
+    chosen = {"--store": settings().store, "--credentials": settings().credentials}
+    options = [word for option, value in chosen.items() if value for word in (option, value)]
+    return shlex.join(["blockstore", *options, "undo", volume])
 
 
 def format_expiry(seconds: float) -> str:

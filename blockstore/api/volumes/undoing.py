@@ -18,14 +18,17 @@ lazy from blockstore.undo.results import UndoableCommand, UndoResult
 class UndoableVolume[SnapshotT](WatchableVolume[SnapshotT]):
     """A volume in which commands and the web UI keep what they delete or replace for a day."""
 
-    def _new_reversal(self, timeout: TimeLimit) -> operations.NewReversal:
-        return lambda log, on_restored: BucketReversal(self._session, log, on_restored, timeout)
+    def _new_reversal(self, timeout: TimeLimit, *, even_deleted: bool) -> operations.NewReversal:
+        return lambda log, on_restored: BucketReversal(
+            self._session, log, on_restored, timeout, even_deleted=even_deleted
+        )
 
     async def undo(
         self,
         command: str | None = None,
         *,
         since: datetime | None = None,
+        even_deleted: bool = False,
         dry_run: bool = False,
         progress: Callable[[int], object] = ignore_progress,
         timeout: TimeLimit = OPERATION_SECONDS,
@@ -38,6 +41,8 @@ class UndoableVolume[SnapshotT](WatchableVolume[SnapshotT]):
         Args:
             command: The ID of another command.
             since: Undo all of this credential's commands since this time, newest first.
+            even_deleted: Also fill the names whose replacement has been deleted or moved since. Files whose
+                directory is gone return to a new one in the tree's root, `undo-NUMBER`.
             dry_run: Only return the commands that would be undone.
             progress: Called with the number of further names that are back.
             timeout: The time limit in seconds for each request, including retries.
@@ -50,7 +55,7 @@ class UndoableVolume[SnapshotT](WatchableVolume[SnapshotT]):
         time = None if since is None else since.timestamp()
         if dry_run:
             return await operations.preview(self._session, command, time, timeout)
-        new_reversal = self._new_reversal(timeout)
+        new_reversal = self._new_reversal(timeout, even_deleted=even_deleted)
         return await operations.undo_commands(self._session, command, time, new_reversal, progress, timeout)
 
     async def undoable_commands(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> list[UndoableCommand]:

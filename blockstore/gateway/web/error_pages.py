@@ -202,7 +202,7 @@ def _missing(error: NotFound, web_path: WebPath) -> ErrorPage:
         noun = "file" if web_path.is_file else "folder"
         message = f"The {web_path.volume_kind} {web_path.bucket!r} has no {noun} {web_path.name!r}"
         message += f" in the snapshot {web_path.snapshot!r}." if web_path.snapshot else "."
-        step = f"Look for the {noun} in the folder above it, or in a snapshot."
+        step = f"Look for the {noun} in its folder, or in a snapshot of the folder."
         step += " In a versioned bucket, the folder can show deleted files." * web_path.is_writable
         return ErrorPage(404, f"{noun.title()} not found", message, step, way_back=web_path.above()[-1])
     kind = web_path.volume_kind

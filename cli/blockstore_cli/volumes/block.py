@@ -274,8 +274,8 @@ def write(name: str, source: str, offset: int, unconverted: bool, yes: bool, for
     """Write a file or standard input to a block device.
 
     The data is durable when the command returns. Any other client that is writing to the device loses write
-    access. Without --force, a device that an NBD gateway is using is refused. At a terminal, the command asks
-    before it overwrites data, which cannot be undone.
+    access. Without --force, a device that an NBD gateway is using is refused. If its input is a terminal,
+    the command asks before it overwrites data, which cannot be undone.
     """
     path = None if source == "-" else Path(source)
     if path is not None:

@@ -12,7 +12,7 @@ from blockstore.formatting import escape_name, format_count, format_size
 from blockstore_cli.output import ProgressLine, confirm, format_table, print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
 from blockstore_cli.timestamps import format_timestamp, parse_one_time
-from blockstore_cli.undoable import format_expiry
+from blockstore_cli.undoable import format_expiry, format_undo
 
 type Volume = blockstore.Bucket | blockstore.FileTree
 
@@ -28,6 +28,9 @@ type Volume = blockstore.Bucket | blockstore.FileTree
 @click.argument("name", metavar="VOLUME")
 @click.argument("command", metavar="[ID]", required=False)
 @click.option("--since", metavar="TIME", help="Undo all of your commands since this time.")
+@click.option(
+    "--even-deleted", is_flag=True, help="Also restore where a replacement or directory is gone now."
+)
 @click.option("--list", "lists", is_flag=True, help="List the last day's commands with their IDs.")
 @click.option("--discard", is_flag=True, help="Make the command, or all commands, final and free the space.")
 @click.option("--enable/--disable", default=None, help="Turn undo on or off for the volume's later commands.")
@@ -36,6 +39,7 @@ def undo(
     name: str,
     command: str | None,
     since: str | None,
+    even_deleted: bool,
     lists: bool,
     discard: bool,
     enable: bool | None,
@@ -64,7 +68,7 @@ def undo(
                 {"name": volume.name, "enabled": enable}, f"Undo is {'on' if enable else 'off'} in {name}."
             )
         else:
-            _undo(volume, command, since, yes)
+            _undo(volume, command, since, yes, even_deleted=even_deleted)
 
 
 def open_undoable(store: blockstore.Store, name: str) -> Volume:
@@ -75,7 +79,7 @@ def open_undoable(store: blockstore.Store, name: str) -> Volume:
     return store.file_tree(name) if name in kinds else store.bucket(name)
 
 
-def _undo(volume: Volume, command: str | None, since: str | None, yes: bool) -> None:
+def _undo(volume: Volume, command: str | None, since: str | None, yes: bool, *, even_deleted: bool) -> None:
     time = None if since is None else parse_one_time(since)
     commands = volume.undo(command, since=time, dry_run=True).commands
     what = (
@@ -86,7 +90,12 @@ def _undo(volume: Volume, command: str | None, since: str | None, yes: bool) -> 
     try:
         try:
             selected = commands[0].id if time is None else None
-            result = volume.undo(selected, since=time, progress=lambda n_names: progress.advance(n_names, 0))
+            result = volume.undo(
+                selected,
+                since=time,
+                even_deleted=even_deleted,
+                progress=lambda n_names: progress.advance(n_names, 0),
+            )
         finally:
             progress.end()
     except KeyboardInterrupt:
@@ -94,6 +103,11 @@ def _undo(volume: Volume, command: str | None, since: str | None, yes: bool) -> 
         raise
     except UndoIncomplete as error:
         _print_result(volume, error.result)
+        which = selected or "ID"  # Without an ID, the next undo would reverse the move.
+        error.next_step = (
+            f"Move away what has taken a name, and run `{format_undo(volume.name)} {which} --even-deleted`. "
+            "To give up instead, pass --discard with the ID."
+        )
         raise
     _print_result(volume, result)
 
@@ -115,9 +129,10 @@ def _print_result(volume: Volume, result: blockstore.UndoResult) -> None:
         "conflicts": [{"name": name, "reason": reason} for name, reason in result.conflicts],
     }
     lines = [f"not restored: {escape_name(name)}: {reason}" for name, reason in result.conflicts]
-    print_result(
-        report, "\n".join([*lines, f"Restored {format_count(result.restored, 'item')} in {volume.name}."])
-    )
+    n_commands = len(result.commands)
+    what = f"`{escape_name(result.commands[0].text)}`" if n_commands == 1 else f"{n_commands:,} commands"
+    summary = f"Restored {format_count(result.restored, 'item')} in {volume.name}, from before {what}."
+    print_result(report, "\n".join([*lines, summary]))
 
 
 def _print_commands(commands: Sequence[blockstore.UndoableCommand]) -> None:

@@ -339,3 +339,43 @@ def test_block_write_asks_only_at_a_terminal_and_over_data(store, command, monke
     with store() as opened:
         assert opened.block_device("vm").read(0, 2) == b"a\0"
     command("block", "write", "vm", "new/a", "--yes")
+
+
+@pytest.mark.parametrize(
+    ("name", "replace", "move"), [("b", "put new/a b:d/a", "mv"), ("t", "fs cp new/a t:d/a", "fs mv")]
+)
+def test_advice_for_a_changed_replacement_works(store, command, name, replace, move):
+    command(*replace.split())
+    command(*replace.replace("new/a", "old/sub/b").split(), "--permanent")
+    [advice] = re.findall(r"run `blockstore (.*?)`", command("undo", name, "--yes", code=73).err)
+    command(*move.split(), f"{name}:d/a", f"{name}:d/moved")
+    assert "deleted or moved" in command(*advice.split()[:-1], "--yes", code=73).out
+    assert "d/a`" in command(*advice.split(), "--yes").out
+    assert [command("cat", f"{name}:d/{each}").out for each in ("a", "moved")] == ["a", "b"]
+
+
+def test_files_whose_directory_is_gone_return_to_a_private_one(store, command):
+    command("fs", "rm", "-r", "t:/d/sub", "t:/d/a", "--yes")
+    with store() as opened:
+        tree = opened.file_tree("t")
+        tree.rmdir("/d")
+        with pytest.raises(blockstore.UndoIncomplete):
+            tree.undo()
+        assert tree.scandir("/") == []
+        assert tree.undo(even_deleted=True).restored == 4
+        [folder] = tree.scandir("/")
+        assert folder.stat().st_mode & 0o777 == 0o700
+        assert {name: tree.read(f"{folder.path}/{name}") for name in FILES} == FILES
+        assert tree.check() == ([], 0)
+
+
+@pytest.mark.parametrize(
+    "line", ["put new/a b:d/a", "cp new/a b:d/a", "mv b:d/a b:d/sub/b", "fs cp new/a t:/d/a"]
+)
+def test_final_replacement_says_so(store, command, line):
+    command("undo", line.split()[-1][0], "--disable")
+    assert mentions(command(*line.split()).out, "cannot be undone", "turned off")
+
+
+def test_hint_names_the_store_that_was_given(store, command):
+    assert "blockstore --store ./store undo b" in command("rm", "b:d/a", "--store", "./store").out

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from blockstore.gateway.web.actions import ACTIONS
 from blockstore.runtime.http.access_log import LogDestination
-from tests.api.web.test_access_table import build_body, list_routes
+from tests.api.web.test_access_table import build_body, list_routes, prepare_folder
 from tests.support.s3.access_log import read_log
 from tests.support.web.harness import ODD_NAMES, serve
 
@@ -35,12 +35,15 @@ def test_every_route_yields_one_line(tmp_path):
         routes = [(method, url) for method, url, _ in list_routes("abc")]
         assert all(any(url.endswith(action) for _, url in routes) for action in ACTIONS)
         for number, (method, url) in enumerate([*routes, ("GET", "/result")]):
+            if method == "POST":
+                prepare_folder(served, buckets, url)
             for headers, key in (({"Authorization": None}, None), ({}, "root")):
                 headers["X-Forwarded-For"] = str(len(expected))
                 if method == "GET":
                     response = admin.get(url, headers)
                 else:
-                    response = admin.post(url, build_body(admin, url, f"new-{number}"), headers)
+                    body = build_body(admin, url, f"new-{number}")
+                    response = admin.post(url, body, headers | {"Accept": None})
                 expected.append(
                     (headers["X-Forwarded-For"], method, key, response.status, len(response.body))
                 )
@@ -58,7 +61,7 @@ def test_lines_name_files_but_no_secrets(tmp_path):
         admin = served.login("root", "admin")
         served.do(served.bucket("abc").set_versioning)
         served.do(served.do(served.store.create_file_tree, "home").write, "/caf\udce9", b"3")
-        admin.upload("/b/abc/", dict.fromkeys(ODD_NAMES, b"1"))
+        admin.upload("/b/abc/", dict.fromkeys(ODD_NAMES, b"1"), {"Accept": None})
         admin.get("/b/abc/line%0Abreak?download")
         admin.get("/t/home/caf%E9?open")
         replace(admin, secret=f"{admin.secret}x").get("/")

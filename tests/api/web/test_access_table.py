@@ -23,8 +23,8 @@ FOLDER_ROUTES = [
     ("GET", "/file?version=null&download", "read"), ("GET", "/file?version=null&restore", "edit"),
     ("POST", "/file?version=null&restore", "edit"), ("GET", "/?download", "read"),
     ("GET", "@then/?download", "read"), ("GET", "/?delete", "edit"), ("POST", "/?delete", "edit"),
-    ("GET", "/?restore", "edit"), ("POST", "/?restore", "edit"), ("POST", "/?undo", "edit"),
-    ("GET", "@then/?restore", "edit"), ("POST", "@then/?restore", "edit"),
+    ("GET", "/?restore", "edit"), ("POST", "/?restore", "edit"), ("GET", "@then/?restore", "edit"),
+    ("POST", "@then/?restore", "edit"), ("POST", "/?undo", "edit"),
 ]  # fmt: skip
 """The method, the URL relative to a folder, and the role that it requires."""
 
@@ -66,6 +66,15 @@ def build_body(admin, url: str, new_name: str) -> bytes:
     return form({}, name=new_name)
 
 
+def prepare_folder(served, buckets, url: str) -> None:
+    """Give a folder's restore something to bring back, and every other action a file."""
+    if url.startswith("/b/"):
+        bucket, file = buckets["-other" in url], f"{url.split('/')[3]}/file"
+        served.do(bucket.put, file, b"4")
+        if url.endswith("/?restore"):
+            served.do(bucket.delete, file)
+
+
 def test_table_covers_every_action():
     assert {route.partition("?")[2] for method, route, _ in FOLDER_ROUTES if method == "POST"} == {
         "",
@@ -104,15 +113,12 @@ def test_routes_admit_exactly_the_entitled_keys(served, editor, name, kind):
         if kind == "prefix":
             url = url.replace("@then", f"@{served.time_of(buckets[0], 'then')}")
         if url.endswith("/?undo") and kind in allowed:
+            prepare_folder(served, buckets, url)
             folder = url.removesuffix("?undo")
             url = client.confirm(client.get(f"{folder}?delete")).all("form", id="undo")[0]["action"]
             before = served.do(fetch_state)
-        elif method == "POST" and url.endswith("/?restore"):  # There must be something to restore.
-            bucket, folder = buckets["-other" in url], url.split("/")[3]
-            served.do(bucket.delete_many, [f"{folder}/file"])
-            before = served.do(fetch_state)
-        elif method == "POST" and url.endswith("/?delete"):
-            served.do(buckets["-other" in url].put, f"{url.split('/')[3]}/file", b"4")
+        elif method == "POST":
+            prepare_folder(served, buckets, url)
             before = served.do(fetch_state)
         if method == "GET":
             status = client.get(url, headers).status
@@ -125,8 +131,6 @@ def test_routes_admit_exactly_the_entitled_keys(served, editor, name, kind):
         )
         changes = kind in allowed and method == "POST" and "?share" not in url
         assert (served.do(fetch_state) != before) == changes, (method, url)
-        if named_url.endswith("/?restore") and method == "POST":
-            served.do(buckets["-other" in url].put, f"{url.split('/')[3]}/file", b"4")
 
 
 @pytest.mark.parametrize("page_names", [1, 2, 200])

@@ -171,7 +171,7 @@ def test_user_input_cannot_inject_markup_or_headers(served, editor, name):
         ("/b/{}/missing?download", 404, "in its folder"),
         ("/b/{}/%ff", 400, "Check the name"),
         ("/b/{}/%00u/", 400, "Check the name"),
-        ("/b/{}/?find=%00", 400, "Check the name"),
+        ("/b/{}/?find=%FF", 400, "Check the name"),
         ("/b/{}/?file=", 400, "Check the name"),
         pytest.param("/b/{}/" + "x" * 1_025, 400, "Check the name", id="too long"),
     ],

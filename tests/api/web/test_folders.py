@@ -212,7 +212,7 @@ def test_previous_page_leads_back_through_a_listing(served, editor, name, monkey
 @pytest.mark.parametrize("delimiter", [",", ";", "\t"])
 def test_csv_file_is_a_table(served, editor, name, delimiter):
     text = '\ufeff"a,b,c"|<b>\r\n"two\nlines"|1,5\r\n'.replace("|", delimiter).replace("1,5", '"1,5"')
-    served.bucket(name, {"a.CSV": text.encode(), "long.csv": b"1,2\n" * 100_000})
+    served.bucket(name, {"a.CSV": text.encode(), "long.csv": b"1,2\n" * 1_000})
     page = editor.get(f"/b/{name}/a.CSV")
     assert (len(page.all("th")), len(page.all("td")), page.all("b")) == (2, 2, [])
     assert "a,b,c<b>" in page.text

@@ -218,7 +218,9 @@ def render(status: Status, **fields) -> str:
 
 def test_repeated_checks_are_grouped_and_unreadable_volumes_marked():
     node = NodeStatus(1, False, True, 1, "", (), ())
-    volumes = tuple(VolumeView(number, f"b{number:03}", "bucket", "copies:3", 1, 1) for number in range(105))
+    volumes = tuple(
+        VolumeView(number, f"b{number:03}", "bucket", "replicated(3)", 1, 1) for number in range(105)
+    )
     checks = tuple(
         Fact("no-owner", "warning", f"Bucket {each.name!r} waits.", 0.0, "", "", "", each.name)
         for each in volumes
@@ -226,7 +228,7 @@ def test_repeated_checks_are_grouped_and_unreadable_volumes_marked():
     text = render(Status("c", 1, 1, 1, (node,), volumes, checks, "Bad.", 2, unreadable=(104,)))
     assert "Bucket &#39;b000&#39; waits. And 104 more like it." in text
     assert text.count("waits.") == 11
-    assert "Snapshots b104 cannot be read no owner copies:3 its node is offline b000 no owner" in text
+    assert "Snapshots b104 cannot be read no owner replicated(3) its node is offline b000 no owner" in text
     assert "Show all 105" in text
 
 
@@ -277,8 +279,8 @@ def test_volumes_show_their_usage_and_are_sorted_and_filtered(served, name):
     )
     page = admin.get(f"/?find={name.upper()}-")
     assert page.links("bucket") == [f"/b/{name}-a/", f"/b/{name}-b/"]
-    assert re.search(r"-tree\s+\S+\s+3\.0 MiB", page.text)
-    assert re.search(r"-vm\s+\S+\s+500 GiB\s+20\.0 MiB", page.text)
+    assert re.search(r"-tree\s*\S+\s+3\.0 MiB", page.text)
+    assert re.search(r"-vm\s*\S+\s+500 GiB\s+20\.0 MiB", page.text)
     assert "of the usable" in page.text
     assert not re.search(r"Requests\s+peak 0/s", page.text)
     assert page.all("meta", **{"http-equiv": "refresh"})

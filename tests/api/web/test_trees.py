@@ -38,7 +38,7 @@ def test_every_file_is_reachable_from_the_home_page(served, admin, tree, name, m
         downloaded += [admin.get(link).body for link in page.links("download")]
         pending += page.links("folder") + [link["href"] for link in page.all("a", rel="next")]
     assert sorted(downloaded) == sorted(contents.values())
-    assert admin.get(f"/t/{name}/?find=e").links("file") == [f"/t/{name}/empty"]
+    assert admin.get(f"/t/{name}/?find=mpt").links("file") == [f"/t/{name}/empty"]
     assert admin.get(f"/t/{name}/d%FF").headers["Location"] == f"/t/{name}/d%FF/"
 
 

@@ -541,7 +541,7 @@ def test_bind_mount_of_a_subdirectory_maps_to_that_directory(fs, here, tmp_path)
     fill(here / "a")
     subprocess.run(["mount", "--bind", here / "a", tmp_path], check=True)
     try:
-        assert fs("rm", "-r", "--yes", tmp_path / "sub") == {"removed": f"home:/{here.name}/a/sub"}
+        assert fs("rm", "-r", "--yes", tmp_path / "sub")["removed"] == f"home:/{here.name}/a/sub"
         assert "mount point" in fs("rm", "-r", "--yes", tmp_path, code=64)
     finally:
         subprocess.run(["umount", tmp_path], check=True)

@@ -28,11 +28,15 @@ def find_missing_dependency() -> str:
 
 
 @contextmanager
-def launched():
+def launched(*, keeps_pages: bool = False):
+    """Start the browser. With `keeps_pages`, it has the back/forward cache, as a user's does."""
     from playwright.sync_api import sync_playwright
 
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=QUIET, timeout=0)
+        browser = playwright.chromium.launch(
+            executable_path=shutil.which("chromium"), args=QUIET, timeout=0,
+            ignore_default_args=["--disable-back-forward-cache"] * keeps_pages,
+        )  # fmt: skip
         try:
             yield browser
         finally:

@@ -62,7 +62,7 @@ def test_unusual_names_are_shared_deleted_and_restored(served, page, name):
         page.goto(address)
         select(page, "Delete…", "Delete")
         assert objects.keys() - served.contents(bucket).keys() == {odd}
-        select(page, "Undo…", "Restore")
+        select(page, "Undo")
     assert served.contents(bucket) == objects
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from blockstore.gateway.web import browsing
+from tests.support.waiting import wait_until
 from tests.support.web.chromium import find_missing_dependency, launched, other_site, window
 from tests.support.web.harness import ODD_NAMES
 
@@ -66,7 +67,7 @@ def test_dropped_files_are_uploaded_and_download_again(served, page, name, tmp_p
         (tmp_path / file_name).write_bytes(data)
 
     def drop_and_upload(*names: str) -> str:
-        field = page.locator(".drop").bounding_box()
+        field = page.locator(".drop").first.bounding_box()
         dragged = {
             "items": [],
             "files": [str(tmp_path / dropped_name) for dropped_name in names],
@@ -76,7 +77,7 @@ def test_dropped_files_are_uploaded_and_download_again(served, page, name, tmp_p
         session = page.context.new_cdp_session(page)
         for kind in ("dragEnter", "dragOver", "drop"):
             session.send("Input.dispatchDragEvent", {"type": kind, **corner})
-        page.wait_for_selector(".drop input:valid")
+        wait_until(lambda: page.input_value("[name=files]"))
         with page.expect_navigation():
             page.get_by_role("button", name="Upload", exact=True).click()
         return page.inner_text("#outcomes")
@@ -87,6 +88,7 @@ def test_dropped_files_are_uploaded_and_download_again(served, page, name, tmp_p
     page.get_by_label("Replace existing files").check()
     assert "replaced" in drop_and_upload("there")
     assert served.contents(bucket) == files
+    page.get_by_role("link", name="Open the folder").click()
     with page.expect_download() as downloading:
         page.get_by_label("Download large").click()
     assert downloading.value.suggested_filename == "large"
@@ -109,7 +111,7 @@ def test_navigation_and_upload_work_by_keyboard(served, page, name):
         with page.expect_navigation():
             page.keyboard.press("Enter")
     with page.expect_file_chooser() as choosing:
-        tab_to("input[type=file]")
+        tab_to("input[name=files]")
         page.keyboard.press("Space")
     choosing.value.set_files({"name": "new", "mimeType": "text/plain", "buffer": b"1"})
     tab_to("button.primary")
