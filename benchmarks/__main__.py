@@ -39,6 +39,7 @@ SECTIONS = {
     "at_rest": "at_rest:measure",
     "feeds": "feeds:measure",
     "undo": "undo:measure",
+    "web_ui": "web_ui:measure",
     "training": "training_rates:measure",
     "routes": "read_routes:measure",
     "scaling": "read_scaling:measure",
@@ -56,6 +57,7 @@ SECTIONS = {
 SUBSECTIONS = {
     "ceph_encrypted", "ceph_link", "ceph_aged", "growth", "shared_space", "scaling", "workday",
     "environments", "directories", "backup_snapshots", "at_rest", "feeds", "webhooks", "undo",
+    "web_ui",
 }  # fmt: skip
 DIAGNOSTIC_COLUMNS = {
     "Slowest / fastest", "Control plane commits", "For idle volumes that did not move", "Volumes per node",

@@ -14,7 +14,7 @@ Tone = Literal["good", "warning", "danger", "plain"]
 LISTED_CHECKS_MAX: Final = 10
 
 _TONES: Final[dict[str, Tone]] = {"warning": "warning", "danger": "danger"}
-_CAVEATS: Final = ("can lose data", "may interrupt service")
+_CAVEATS: Final = ("can lose data", "the next failure may interrupt service")
 """The phrases with which a summary warns of a risk that no health check reports."""
 
 

@@ -88,7 +88,7 @@ class WebUi:
             request.record.error = result.title
         response = _response_of(request, result, viewer)
         if request.path == b"/" and response.status >= 500:  # An open overview outlasts an outage.
-            response.headers["Refresh"] = str(REFRESH_SECONDS)
+            response.headers["Refresh"] = f"{REFRESH_SECONDS}; url=/"
         response.headers |= security.SECURITY_HEADERS
         return response
 

@@ -351,7 +351,8 @@ def test_advice_for_a_changed_replacement_works(store, command, name, replace, m
     command(*move.split(), f"{name}:d/a", f"{name}:d/moved")
     assert "deleted or moved" in command(*advice.split()[:-1], "--yes", code=73).out
     assert "d/a`" in command(*advice.split(), "--yes").out
-    assert [command("cat", f"{name}:d/{each}").out for each in ("a", "moved")] == ["a", "b"]
+    cat = ["fs", "cat"] if name == "t" else ["cat"]
+    assert [command(*cat, f"{name}:d/{each}").out for each in ("a", "moved")] == ["a", "b"]
 
 
 def test_files_whose_directory_is_gone_return_to_a_private_one(store, command):

@@ -69,7 +69,7 @@ def test_lines_name_files_but_no_secrets(tmp_path):
         admin.get("/b/abc/%FF?a=b")
         admin.get("/style.css?1")
     upload, download, in_tree, wrong, swapped, invalid, static = read_log(tmp_path / "log")
-    versions = {entry["name"]: entry["version"] for entry in upload["objects"]}
+    versions = {entry["name"]: entry.get("version") for entry in upload["objects"]}
     assert list(versions) == ODD_NAMES
     assert (download["operation"], download["version"]) == ("GetObject", versions[download["name"]])
     assert (in_tree["bucket"], in_tree["name"], in_tree["is_tree"]) == ("home", "caf\udce9", True)

@@ -235,7 +235,11 @@ def test_repeated_checks_are_grouped_and_unreadable_volumes_marked():
 @pytest.mark.parametrize(
     ("sentence", "muted_until", "verdict"),
     [
-        ("All data is fully redundant.", None, "Healthy"),
+        (
+            "It can survive the loss of 2 nodes, but losing more than 1 may interrupt service.",
+            None,
+            "Healthy",
+        ),
         ("There is no redundancy: one disk failure can lose data.", None, "Running with limited protection"),
         ("Node 3 is down.", NOW + 1, "Warnings muted"),
     ],
@@ -273,7 +277,7 @@ def test_volumes_show_their_usage_and_are_sorted_and_filtered(served, name):
     admin = served.login(name, "admin")
     for suffix, size in (("a", 10), ("b", 3_000)):
         served.bucket(f"{name}-{suffix}", {"x": bytes(size)})
-    served.do(served.do(served.store.create_file_tree, f"{name}-tree").write, "/f", bytes(3 * 2**20))
+    served.do(served.do(served.store.create_file_tree, f"{name}-tree").write, "/f", b"x" * 3 * 2**20)
     served.do(
         served.do(served.store.create_block_device, f"{name}-vm", 500 * GiB).write, 0, b"x" * 20 * 2**20
     )

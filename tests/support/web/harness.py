@@ -135,10 +135,12 @@ class WebUiClient:
             "Sec-Fetch-Site": "same-origin",
             "Accept": BROWSER_ACCEPT,
         }
-        response = self.ask("POST", address, own | (headers or {}), body)
+        headers = own | (headers or {})
+        response = self.ask("POST", address, headers, body)
         location = response.headers.get("Location", "")
         assert len(location) < 8_000
-        return self.get(location) if location.startswith("/result?") or "share=" in location else response
+        is_result = location.startswith("/result?") or "share=" in location
+        return self.get(location) if is_result and headers["Accept"] else response
 
     def submit(self, address: str, headers=None, **fields: str) -> WebUiResponse:
         return self.post(address, form({}, **fields), headers)

@@ -57,11 +57,13 @@ def main() -> None:
 def fill(store: blockstore.Store) -> None:
     rng = random.Random(1)
     photos = store.create_bucket("photos")
-    for name in ("Alps/hut.jpg", "Lisbon/tram.jpg", "garden.jpg", "harbor.jpg"):
+    for name in ("Alps/hut.jpg", "Lisbon/tram.jpg", "Rome/forum.jpg", "garden.jpg", "harbor.jpg"):
         photos.put(f"2026/{name}", rng.randbytes(rng.randrange(900, 3_000) * KiB))
     photos.put("2026/mountains.svg", DRAWING)
     photos.put("2026/notes.txt", b"Print the harbor.\n")
+    photos.put("budget.csv", b"Trip;Nights;Cost\r\nAlps;4;610,50\r\nLisbon;6;980,00\r\n")
     photos.snapshot("before-sorting")
+    photos.delete("2026/Rome/forum.jpg")
     photos.put("2026/notes.txt", b"Print the harbor.\nSend the garden to Ben.\n", metadata={"by": "Anna"})
     for name, n_objects in (("datasets", 840), ("invoices", 126)):
         with store.create_bucket(name).batch() as batch:
@@ -72,7 +74,8 @@ def fill(store: blockstore.Store) -> None:
     home.mkdir("/anna")
     home.write("/todo.txt", b"Water the garden.\n")
     home.symlink("todo.txt", "/latest")
-    store.create_block_device("vm1", 20 * GiB)
+    store.create_block_device("vm1", 20 * GiB).write(0, rng.randbytes(20_480 * KiB))
+    store.set_limit("data*", bytes=GiB, volumes=5)
     store.set_schedule("photos", "hourly=24 daily=14", zone="Europe/Berlin")
     wait_until(lambda: any(entry.scheduled for entry in photos.snapshots()))
     create(DirectoryStore(Path("nas/backups")), "passphrase")
@@ -103,14 +106,16 @@ def every_page(browser, client, gallery: Path, cluster: LocalCluster) -> None:
         "delete": "/b/photos/2026/notes.txt?delete", "share": "/b/photos/2026/notes.txt?share",
         "restore": "/b/photos@before-sorting/2026/notes.txt?restore", "tree": "/t/home/",
         "snapshot": "/b/photos/?snapshot", "bucket": "/new-bucket",
-        "missing": "/b/photos/2026/gone.jpg",
+        "missing": "/b/photos/2026/gone.jpg", "search": "/b/photos/?find=R", "table": "/b/photos/budget.csv",
+        "delete-folder": "/b/photos/2026/?delete", "restore-folder": "/b/photos@before-sorting/2026/?restore",
+        "deleted-folder": "/b/photos/2026/Rome/", "logged-out": "/logout?done",
     }  # fmt: skip
     page = window(browser, client).new_page()
 
     def shoot(name: str, address: str, files=()) -> None:
         page.goto(address)
         if files:
-            page.set_input_files("input[type=file]", files)
+            page.set_input_files("[name=files]", files)
             page.get_by_role("button", name="Upload", exact=True).click()
             page.wait_for_selector("#outcomes")
         for screen, viewport in SCREENS.items():
@@ -123,6 +128,10 @@ def every_page(browser, client, gallery: Path, cluster: LocalCluster) -> None:
         shoot(name, address)
     files = [{"name": name, "mimeType": "text/plain", "buffer": b"new"} for name in ("notes.txt", "new.txt")]
     shoot("upload", "/b/photos/2026/", files)
+    page.goto("/b/photos/2026/Alps/?delete")
+    with page.expect_navigation():
+        page.get_by_role("button", name="Delete").click()
+    shoot("deleted", page.url)
     cluster.nodes[-1].kill()
     wait_until(lambda: "offline" in client.get("/").text)
     shoot("degraded", "/")

@@ -28,7 +28,7 @@ def select(page, *labels: str) -> None:
     """Follow the links or press the buttons with these labels, in order."""
     for label in labels:
         with page.expect_navigation():
-            page.locator("main a, main button").get_by_text(label, exact=True).click()
+            page.locator("main a, main button").get_by_text(label, exact=True).first.click()
 
 
 def test_file_is_deleted_and_found_again_in_a_snapshot(served, page, name):

@@ -220,6 +220,7 @@ def test_back_after_switching_keys_is_refused(served, tab, name):
 def test_same_key_logs_in_again_and_logout_forgets_it(served, editor, tab):
     tab.open("/")
     tab.select("Switch key")
+    tab.expect("Recent events")
     assert (tab.page.inner_text(".key"), tab.n_prompts, tab.page.url) == (editor.name, 2, f"{served.origin}/")
     tab.select("Log out")
     assert (tab.page.inner_text("h1"), tab.n_prompts) == ("You are logged out", 2)
@@ -243,7 +244,8 @@ def test_mistake_returns_the_form_with_its_input(served, tab, name):
 
 BROKEN_WORDS = """(() => {
   const walker = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT), broken = [];
-  for (let node; node = walker.nextNode();) for (const word of node.data.matchAll(/[A-Za-z]{2,12}/g)) {
+  const words = /(?<!\\S)[A-Za-z]{2,12}(?=[.,:]?(\\s|$))/g;
+  for (let node; node = walker.nextNode();) for (const word of node.data.matchAll(words)) {
     const range = document.createRange();
     range.setStart(node, word.index), range.setEnd(node, word.index + word[0].length);
     if (new Set([...range.getClientRects()].map(box => box.top)).size > 1) broken.push(word[0]);
