@@ -7,8 +7,9 @@ again finds the work of the first time, and returns the same sequences.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Collection
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
@@ -42,6 +43,7 @@ class Step(NamedTuple):
     size: int = 0
     change: ConditionalChange | None = None
     sequence: int = 0  # The write by which a step is done.
+    origin: int = 0  # In a reversal, the ID of the version to return to.
 
 
 Plan = AsyncGenerator[list[Step]]
@@ -57,6 +59,8 @@ class Tally:
     """The first names of that kind."""
     sequences: set[int] = field(default_factory=set)
     """The writes that `plan_reversal` takes back."""
+    origins: int = 0
+    """The sum of the steps' origins. It falls when one of these versions is deleted."""
 
     @property
     def n_changed(self) -> int:
@@ -65,13 +69,14 @@ class Tally:
     def add(self, step: Step) -> None:
         self.counts[step.kind] += 1
         self.n_bytes += step.size
+        self.origins += step.origin
         if step.sequence:
             self.sequences.add(step.sequence)
         if step.kind == "newer" and len(self.newer) < NAMES_MAX:
             self.newer.append(name_of(step.key))
 
 
-async def count_steps(plan: Plan, n_steps_max: int) -> Tally:
+async def count_steps(plan: Plan, n_steps_max: float = math.inf) -> Tally:
     """Count the steps, and stop once there are more than `n_steps_max`."""
     tally = Tally()
     async with aclosing(plan):
@@ -175,9 +180,9 @@ async def plan_restoration(
             return
 
 
-def plan_reversal(
+async def plan_reversal(
     session: VolumeSession,
-    listing: ListVersions,
+    listings: Sequence[ListVersions],
     action: FolderAction,
     sequences: Collection[int],
     since: float,
@@ -193,20 +198,34 @@ def plan_reversal(
         written = next((entry for entry in history if stamp_of(entry).id in sequences), None)
         if written is None or stamp_of(written).is_marker != (action == "delete"):
             return None
-        head, key = history[0], object_key(written.key)
         earlier = history[history.index(written) + 1 :]
         while earlier and stamp_of(earlier[0]).created >= since and _is_repetition(earlier[0], written):
             del earlier[0]
         wanted = earlier[0] if earlier and not stamp_of(earlier[0]).is_marker else None
-        is_absent = stamp_of(head).is_marker
+        if wanted is None and action == "upload":  # A repeated form has replaced its own new file.
+            return None
+        return revert(history[0], written, wanted)._replace(origin=stamp_of(wanted).id if wanted else 0)
+
+    def revert(head: Entry, written: Entry, wanted: Entry | None) -> Step:
+        key = object_key(head.key)
         if head is not written:
-            is_done = is_absent if wanted is None else not is_absent and may_be_equal(head, wanted)
-            return Step(key, "done" if is_done else "newer")
+            if _holds(head, wanted):
+                return Step(key, "done")
+            if action == "delete" or not _holds(head, written):  # The undo of a later write leaves a copy.
+                return Step(key, "newer")
         if wanted is not None:
             return _bring_back(head, wanted, now)
         return _delete(head) if action == "restore" else Step(key, "newer")
 
-    return _plan_by_history(session, listing, decide)
+    for listing in listings:
+        async with aclosing(_plan_by_history(session, listing, decide)) as plan:
+            async for steps in plan:
+                yield steps
+
+
+def _holds(head: Entry, version: Entry | None) -> bool:
+    is_absent = stamp_of(head).is_marker
+    return is_absent if version is None else not is_absent and may_be_equal(head, version)
 
 
 def _is_repetition(entry: Entry, written: Entry) -> bool:

@@ -45,6 +45,7 @@ from blockstore.gateway.objects.upload_buffer import WriteWindow
 from blockstore.models.object_history import ObjectVersion
 from blockstore.objects.versions.locks import delete_bucket
 from blockstore.objects.versions.log import fetch_log
+from blockstore.undo.command import fetch_terms
 
 BUCKETS_MAX: Final = 10_000
 HOLD_SECONDS: Final = 5.0
@@ -140,6 +141,12 @@ class OpenBucket:
         if setting is not None:
             self.hint.is_versioned, self.hint.is_locked = True, setting.is_locked
         return setting
+
+    async def fetch_undo_refusal(self) -> str:
+        """Return why a deletion or replacement would be final, as a clause, or ""."""
+        if (versioning := await self.fetch_versioning()) is None:
+            return (await fetch_terms(self.session, None)).refusal
+        return "the bucket's versioning is suspended" if versioning.is_suspended else ""
 
     async def open_snapshot(self, name: str) -> tuple[OpenBucket, int]:
         """Return the bucket and the sequence with which one authorized request reads a snapshot.

@@ -108,6 +108,8 @@ async def fetch_folder(
         if isinstance(entry, CommonPrefix) or object_key(entry.key) != marker or entry.size
     ]
     folder = FolderListing(web_path, find, not start, listed, rest, snapshots, is_versioned, with_deleted)
+    if viewer.may_upload_to(web_path):
+        folder = replace(folder, undo_refusal=await bucket.fetch_undo_refusal())
     if entries or rest or find or start or not viewer.covers(web_path.bucket, web_path.name):
         return folder
     return replace(folder, former=await find_former(snapshots, partial(_has_names, bucket, marker)))

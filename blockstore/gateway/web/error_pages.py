@@ -135,8 +135,8 @@ def outdated_confirmation(web_path: WebPath) -> ErrorPage:
     kind = "file" if web_path.is_file else "folder"
     return ErrorPage(
         409,
-        f"The {kind} has changed",
-        f"The {kind} or its snapshots changed after the confirmation page was loaded, so nothing was done.",
+        "The confirmation is out of date",
+        f"The {kind}, its snapshots or the chance to undo changed meanwhile, so nothing was done.",
         f"Look at the {kind} again, and repeat the action if it is still what you want.",
         way_back=web_path.above()[-1] if web_path.is_file else web_path,
     )

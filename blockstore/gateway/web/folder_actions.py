@@ -6,11 +6,13 @@ The confirmation page carries the bucket's sequence, and no file that was writte
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 
 from blockstore.client.session import VolumeSession
 from blockstore.codec.messages import VolumeInfo
+from blockstore.errors import BlockStoreError
 from blockstore.formatting import format_count
 from blockstore.gateway.objects.buckets import OpenBucket
 from blockstore.gateway.web import error_pages
@@ -25,12 +27,11 @@ from blockstore.objects import folder_changes
 from blockstore.objects.folder_changes import FolderAction, Plan
 from blockstore.objects.versions.undeleting import check_enabled
 from blockstore.runtime.http.messages import HttpRequest
-from blockstore.undo.command import fetch_terms
 
 FILES_MAX = 200_000
 """A page shows no progress, so an action must end within seconds."""
 
-_SUSPENDED: Final = "the bucket's versioning is suspended"
+_DONE: Final = {"delete": "deleted", "restore": "restored"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,11 +63,8 @@ async def _fetch_change(bucket: OpenBucket, web_path: WebPath, action: FolderAct
     at = await bucket.fetch_sequence(web_path.snapshot) if web_path.snapshot else 0
     if action == "restore" and not at:
         await check_enabled(bucket.session, None)
-    if (versioning := await bucket.fetch_versioning()) is None:
-        refusal = (await fetch_terms(bucket.session, None)).refusal
-    else:
-        refusal = _SUSPENDED if versioning.is_suspended else ""
-    return _FolderChange(bucket.session, web_path, action, at, versioning is not None, refusal)
+    keeps_versions, refusal = await bucket.fetch_versioning() is not None, await bucket.fetch_undo_refusal()
+    return _FolderChange(bucket.session, web_path, action, at, keeps_versions, refusal)
 
 
 async def change_folder(
@@ -84,9 +82,13 @@ async def change_folder(
     undoable = UndoableAction.of(bucket.session, web_path, action, form)
     with undoable.scope:
         await undoable.admit()
-        tally = await folder_changes.apply_plan(
-            bucket.session, lambda: change.plan(int(shown), replaces=replaces)
-        )
+        plan = partial(change.plan, int(shown), replaces=replaces)
+        try:
+            tally = await folder_changes.apply_plan(bucket.session, plan)
+        except BlockStoreError as error:
+            failure = error_pages.failure_of(error, viewer, web_path)
+            what = f"{failure.what} Part of the folder may have been {_DONE[action]} already."
+            return replace(failure, what=what, way_back=web_path.at(""))
     has_destroyed = action == "delete" or bool(
         tally.counts["replaced"] or (replaces and tally.counts["done"])
     )
@@ -95,7 +97,7 @@ async def change_folder(
     )
     command = await undoable.scope.fetch_outcome(bucket.session, None)
     n_files, n_newer = max(tally.n_changed, command.deleted if command else 0), tally.counts["newer"]
-    done = "deleted" if action == "delete" else "restored"
+    done = _DONE[action]
     return outcome_page(
         web_path,
         f"Folder {'partly ' * bool(n_newer)}{done}",

@@ -60,6 +60,7 @@ class FolderListing:
     with_deleted: bool = False
     former: FormerFolder | None = None
     """Set for a folder that has nothing now."""
+    undo_refusal: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +107,7 @@ def folder_page(folder: FolderListing, viewer: Viewer, query: Query) -> WebPage:
         and not web_path.is_tree
         and viewer.covers(web_path.bucket, web_path.name),
         "former": folder.former,
+        "undo_refusal": folder.undo_refusal,
         "search": folder.find,
         # The name is percent-encoded because browsers normalize line endings in form values.
         "escaped_folder": quote(web_path.name) if web_path.name_query() else None,

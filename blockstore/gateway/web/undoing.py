@@ -10,6 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import accumulate, pairwise
 from typing import Final, Self
 
@@ -30,7 +31,14 @@ from blockstore.gateway.web.layout import WebPage
 from blockstore.gateway.web.seals import seal, unseal
 from blockstore.gateway.web.urls import Query, WebPath
 from blockstore.gateway.web.viewer import Viewer
-from blockstore.objects.folder_changes import NAMES_MAX, FolderAction, apply_plan, plan_reversal
+from blockstore.objects.folder_changes import (
+    NAMES_MAX,
+    FolderAction,
+    Plan,
+    apply_plan,
+    count_steps,
+    plan_reversal,
+)
 from blockstore.runtime.http.messages import HttpRequest
 from blockstore.undo.command import CommandScope, fetch_terms
 from blockstore.undo.results import UndoableCommand, describe_command
@@ -39,6 +47,7 @@ REPETITION_SECONDS: Final = 60.0
 """A form that arrives this soon after the last change of its command continues that command."""
 CLOCK_MARGIN_SECONDS: Final = 600.0
 TICKET_CHARS_MAX: Final = 2_500
+NAMES_BYTES_MAX: Final = 1_000
 NAME_CHARS_MAX: Final = 120
 """With these limits, a result fits in the 8 KiB that proxies allow for a URL."""
 
@@ -52,6 +61,14 @@ class _Ticket(msgspec.Struct, frozen=True, array_like=True):
     gaps: list[int]  # The differences between the sorted sequences of the writes.
     since: float
     at: int  # The snapshot that has the restored files, if the bucket keeps no versions.
+    names: list[str]  # The names that were written, relative to the path. If they are many, there are none.
+    origins: int | None = None  # With versions, the `Tally.origins` right after the action.
+
+    def plan(self, session: VolumeSession, web_path: WebPath) -> Plan:
+        listings = [ListVersions((web_path.name + name).encode(), is_exact=True) for name in self.names]
+        whole = ListVersions(web_path.name.encode(), is_exact=web_path.is_file)
+        sequences = set(accumulate(self.gaps))
+        return plan_reversal(session, listings or [whole], self.action, sequences, self.since, time.time())
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +97,13 @@ class UndoableAction:
         self.scope.include(self.session, b"" if is_over else token)
 
     async def fetch_undo_url(
-        self, viewer: Viewer, sequences: Collection[int], *, has_destroyed: bool, at: int = 0
+        self,
+        viewer: Viewer,
+        sequences: Collection[int],
+        *,
+        has_destroyed: bool,
+        at: int = 0,
+        names: Sequence[str] = (),
     ) -> str:
         """Return the address that undoes the action, or "" if it cannot be undone."""
         versioning = await fetch_versioning(self.session, None)
@@ -92,11 +115,18 @@ class UndoableAction:
         is_final = (has_destroyed and command is None) if versioning is None else versioning.is_suspended
         if is_final or not (command or sequences):
             return ""
+        n_name_bytes = sum(len(name.encode()) for name in names)
         ticket = _Ticket(
             self.session.volume, self.web_path.address(), self.action, command.id if command else "",
             command.expires if command else 0.0, [b - a for a, b in pairwise((0, *sorted(sequences)))],
             self.form.loaded, 0 if versioning else at,
+            [name.removeprefix(self.web_path.name) for name in names if n_name_bytes <= NAMES_BYTES_MAX],
         )  # fmt: skip
+        if versioning is not None:
+            tally = await count_steps(ticket.plan(self.session, self.web_path))
+            if not tally.counts.total():
+                return ""
+            ticket = msgspec.structs.replace(ticket, origins=tally.origins)
         sealed = seal(viewer, ticket)
         return self.web_path.address({"undo": sealed}) if len(sealed) <= TICKET_CHARS_MAX else ""
 
@@ -139,28 +169,32 @@ async def undo_action(
         return _refusal(
             web_path, "The snapshot no longer exists, so the restored files may be the only copy."
         )
+    plan = partial(ticket.plan, session, web_path)
+    if ticket.origins is not None and (await count_steps(plan())).origins != ticket.origins:
+        return _refusal(web_path, "Some of the earlier versions have expired or were deleted.")
     left = await _undo_command(bucket, ticket) if ticket.command else []
     if left is None:
         return _refusal(web_path, "The earlier state has expired, was discarded, or had to free its space.")
     n_left, is_folder = len(left), not web_path.is_file
-    if sequences := set(accumulate(ticket.gaps)):
-        listing = ListVersions(web_path.name.encode(), is_exact=web_path.is_file)
+    if ticket.gaps:
         with CommandScope(
             f"undo of web {ticket.action} {web_path.bucket}:{web_path.name}", is_undo=True
         ) as scope:
             await scope.admit(session, None)
-            tally = await apply_plan(
-                session,
-                lambda: plan_reversal(session, listing, ticket.action, sequences, ticket.since, time.time()),
-            )
+            tally = await apply_plan(session, plan)
         left, n_left = left + tally.newer, n_left + tally.counts["newer"]
     if not n_left:
         return outcome_page(
             web_path, "Undone", f"The {_NOUNS[ticket.action]} was undone.", has_path=is_folder
         )
     exceptions = f"{format_count(n_left, 'file')} had changed since, and stayed. Any others were put back."
+    text = (
+        "Their earlier content is in their versions."
+        if versioning
+        else "The command blockstore undo can retry once they are moved away."
+    )
     return outcome_page(
-        web_path, "Not completely undone", "", exceptions=exceptions, names=left, has_path=is_folder
+        web_path, "Not completely undone", text, exceptions=exceptions, names=left, has_path=is_folder
     )
 
 
@@ -192,5 +226,5 @@ async def _undo_command(bucket: OpenBucket, ticket: _Ticket) -> list[str] | None
 
 def _refusal(web_path: WebPath, reason: str) -> ErrorPage:
     folder = web_path.above()[-1] if web_path.is_file else web_path
-    step = "Look for the earlier files in the folder's snapshots."
+    step = "Look for the earlier files in the folder's snapshots, or in their remaining versions."
     return ErrorPage(409, "This cannot be undone", reason, step, way_back=folder)

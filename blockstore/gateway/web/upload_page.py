@@ -16,7 +16,7 @@ ROWS_MAX: Final = 50
 ROW_BYTES_MAX: Final = 2_000
 """The page must fit in a URL. It lists the files that need attention first, and counts the rest."""
 
-_STATES: Final = ("failed", "not uploaded", "replaced", "uploaded")
+_STATES: Final = ("failed", "not uploaded", "unchanged", "replaced", "uploaded")
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,10 +33,14 @@ class UploadOutcome:
     error: str = ""
     version: str | None = None
     """The ID of the new version, in a versioned bucket."""
+    is_unchanged: bool = False
+    """Whether it has replaced the same content."""
 
     @property
     def state(self) -> str:
-        return _STATES[2 * (self.stored is not None) + ((self.previous is None) != (self.stored is None))]
+        if self.stored is None:
+            return "failed" if self.previous is None else "not uploaded"
+        return "uploaded" if self.previous is None else "unchanged" if self.is_unchanged else "replaced"
 
 
 def upload_page(
@@ -47,6 +51,7 @@ def upload_page(
     may_replace: bool = False,
     error: str = "",
     undo_url: str = "",
+    undo_refusal: str = "",
 ) -> WebPage:
     """Return the results, and the form with its input if something was not stored."""
     n_stored = sum(outcome.stored is not None for outcome in outcomes)
@@ -71,7 +76,9 @@ def upload_page(
         "has_replaced": any(outcome.state == "replaced" for outcome in outcomes),
         "undo_url": undo_url,
         "error": error,
-        "retry": None if status == 200 else {"into": into[:300], "may_replace": may_replace},
+        "retry": None
+        if status == 200
+        else {"into": into[:300], "may_replace": may_replace, "undo_refusal": undo_refusal},
     }
     return WebPage(
         f"{title}, then stopped" if error and outcomes else title, "upload_results.html", context, status

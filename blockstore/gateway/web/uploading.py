@@ -80,14 +80,17 @@ class FormUpload:
     """The results so far."""
     _into: str = ""
     _may_replace: bool = False
-    _replacements: list[int] = field(default_factory=list)
-    """The sequences of the versions that have replaced others."""
+    _loaded: float = 0.0
+    _names: set[str] = field(default_factory=set)
+    _replacements: dict[str, int] = field(default_factory=dict)
+    """The sequences of the versions that have replaced others, by name."""
 
     async def run(self) -> WebPage:
         """Store the files, and return the page with their results."""
-        undoable, error, undo_url = None, "", ""
+        undoable, error, undo_url, undo_refusal = None, "", "", ""
         try:
             form_id, part = await self._read_options()
+            self._loaded, undo_refusal = form_id.loaded, await self.bucket.fetch_undo_refusal()
             undoable = UndoableAction.of(self.bucket.session, self.folder, "upload", form_id)
             with undoable.scope:
                 if self._may_replace:
@@ -100,7 +103,12 @@ class FormUpload:
                     pass
         if undoable is not None and any(outcome.state == "replaced" for outcome in self.outcomes):
             with suppress(BlockStoreError):  # The user still needs to see the results.
-                undo_url = await undoable.fetch_undo_url(self.viewer, self._replacements, has_destroyed=True)
+                undo_url = await undoable.fetch_undo_url(
+                    self.viewer,
+                    self._replacements.values(),
+                    has_destroyed=True,
+                    names=list(self._replacements),
+                )
         error = error or ("" if self.outcomes else "No file was selected.")
         return upload_page(
             self.folder,
@@ -109,6 +117,7 @@ class FormUpload:
             may_replace=self._may_replace,
             error=error,
             undo_url=undo_url,
+            undo_refusal=undo_refusal,
         )
 
     async def _read_options(self) -> tuple[FormId, FormPart | None]:
@@ -147,6 +156,9 @@ class FormUpload:
         """Store one file, converting a store error into a failed outcome."""
         try:
             check_relative_name(text_of(file_name))
+            if name in self._names:
+                raise InvalidRequest("An earlier file of this upload has the same name.")
+            self._names.add(name)
             return await self._store(name, part)
         except BrokenForm:
             raise
@@ -155,7 +167,9 @@ class FormUpload:
             step = (
                 "Rename the file or the folder." if isinstance(error, InvalidRequest) else failure.next_step
             )
-            return UploadOutcome(name, failure.status, error=f"{failure.what} {step}")
+            return UploadOutcome(
+                name, failure.status, error=f"{failure.what.removesuffix(step).rstrip()} {step}"
+            )
 
     async def _store(self, name: str, part: FormPart) -> UploadOutcome:
         """Write one file to the bucket, or report a conflict if it may not be replaced."""
@@ -183,9 +197,12 @@ class FormUpload:
             message = "Another client created a file with this name during the upload. Upload the file again."
             previous = object_info_of(stored.entry) if stored else None
             return UploadOutcome(name, 409, previous=previous, error=message)
-        if stamp is not None and previous is not None:
-            self._replacements.append(stamp.id)
-        return UploadOutcome(name, 200, body.n_bytes, previous, version=stamp and format_version_id(stamp))
+        # What this form's repetition has stored is no older than the form.
+        is_unchanged = stored is not None and body.matches(stored) and stored.modified < self._loaded
+        if stamp is not None and previous is not None and not is_unchanged:
+            self._replacements[name] = stamp.id
+        version = format_version_id(stamp) if stamp else None
+        return UploadOutcome(name, 200, body.n_bytes, previous, version=version, is_unchanged=is_unchanged)
 
     async def _try_stat(self, name: str) -> ObjectDownload | None:
         """Fetch the object's entry, or return None if it does not exist."""

@@ -32,7 +32,7 @@ _END_SEARCH_BYTES: Final = 66 * KiB
 _UTF8, _HAS_DESCRIPTOR, _DEFLATE, _UNIX, _VERSION, _ZIP64_VERSION = 0x800, 0x8, 8, 3 << 8, 20, 45
 _ELSEWHERE: Final = 0xFFFFFFFF
 _ESCAPED: Final = "%_"
-_UNSAFE: Final = re.compile(r"^[. ]*$|^[A-Za-z]:|^%_|[\\\x00-\x1f\x7f\ud800-\udfff]")
+_UNSAFE: Final = re.compile(r"^[. ]*$|^[A-Za-z]:|^%_|;[0-9]*$|[\\\x00-\x1f\x7f\ud800-\udfff]")
 
 
 class Member(NamedTuple):

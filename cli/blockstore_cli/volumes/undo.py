@@ -105,8 +105,8 @@ def _undo(volume: Volume, command: str | None, since: str | None, yes: bool, *, 
         _print_result(volume, error.result)
         which = selected or "ID"  # Without an ID, the next undo would reverse the move.
         error.next_step = (
-            f"Move away what has taken a name, and run `{format_undo(volume.name)} {which} --even-deleted`. "
-            "To give up instead, pass --discard with the ID."
+            f"Move away whatever is in the way, and run `{format_undo(volume.name)} {which} --even-deleted`."
+            " To give up instead, pass --discard with the ID."
         )
         raise
     _print_result(volume, result)

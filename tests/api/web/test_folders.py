@@ -7,6 +7,7 @@ from urllib.parse import unquote
 
 import pytest
 
+from blockstore.errors import Unavailable
 from blockstore.gateway.web import browsing, folder_actions, paging
 from blockstore.objects import folder_changes
 from tests.support.web.harness import ODD_NAMES
@@ -95,6 +96,52 @@ def test_files_written_after_the_confirmation_stay(
     assert later.items() <= served.contents(bucket).items()
 
 
+def test_failed_restore_says_that_it_may_be_partial(editor, name, bucket, monkeypatch):
+    async def fail(*_):
+        raise Unavailable("Nobody is there.")
+
+    monkeypatch.setattr(folder_changes, "apply_each", fail)
+    result = editor.confirm(editor.get(f"/b/{name}@then/d/?restore"))
+    assert (result.status, "Part of the folder may have been restored" in result.text) == (503, True)
+
+
+@pytest.mark.parametrize("action", ["/d/a?delete", "/d/?delete", "upload"])
+def test_undo_never_returns_to_an_older_version_than_it_followed(served, editor, name, action):
+    bucket = served.bucket(name, {"d/a": b"v1"})
+    served.do(bucket.set_versioning)
+    served.do(bucket.put, "d/a", b"v2")
+    second = served.do(bucket.version_info, "d/a").id
+    result = prepare(editor, name, action)()
+    served.do(bucket.delete_version, "d/a", second)
+    before = served.contents(bucket)
+    assert editor.undo(result).status == 409
+    assert served.contents(bucket) == before
+
+
+def test_uploads_are_undone_one_after_the_other(served, editor, name, bucket):
+    form_id = editor.get(f"/b/{name}/d/").all("input", name="form")[0]["value"]
+    for _ in range(2):
+        first = editor.upload(f"/b/{name}/d/", {"a": b"v2", "z": b"z"}, form=form_id, replace="on")
+    second = editor.upload(f"/b/{name}/d/", {"a": b"v3", "same": b"same"}, replace="on")
+    assert "had this content already" in second.text
+    assert [editor.undo(result).status for result in (second, first)] == [200, 200]
+    assert served.contents(bucket) == NOW | {"d/z": b"z"}
+
+
+def test_files_of_one_upload_never_replace_each_other(served, editor, name):
+    bucket = served.bucket(name)
+    assert editor.upload(f"/b/{name}/", {'a"b': b"1", "a%22b": b"2"}, replace="on").status == 400
+    assert served.contents(bucket) == {'a"b': b"1"}
+
+
+def test_folder_deletion_is_audited_with_the_acting_key(served, editor, name):
+    served.bucket(name, {"d/a": b""})
+    served.do(served.store.set_delete_logging, name, True)
+    editor.confirm(editor.get(f"/b/{name}/d/?delete"))
+    events = served.do(served.store.audit_trail, credential=editor.name, volume=name).events
+    assert [(event.code, event.subject) for event in events] == [("object-deleted", "d/a")]
+
+
 def test_restore_replaces_changed_files_only_on_request(served, editor, name, bucket):
     page = editor.get(f"/b/{name}@then/d/?restore")
     assert "1 missing file" in page.text
@@ -133,6 +180,7 @@ def test_final_deletion_says_so_and_offers_no_undo(served, editor, name, cause):
     assert editor.confirm(promised).status == 409
     page = editor.get(f"/b/{name}/d/?delete")
     assert page.all("p", id="loss")
+    assert editor.get(f"/b/{name}/d/").all("small", id="final")
     assert not editor.confirm(page).all("form", id="undo")
     assert served.contents(bucket) == {}
 
