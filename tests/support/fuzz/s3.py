@@ -29,7 +29,9 @@ from blockstore.gateway.s3.objects.headers import metadata_from
 from blockstore.gateway.s3.request import parse_s3_request
 from blockstore.gateway.s3.routing import operation_of
 from blockstore.gateway.s3.xml_documents import error_document, parse
+from blockstore.gateway.web.forms import FormId
 from blockstore.gateway.web.urls import parse_query, parse_web_path
+from blockstore.gateway.web.volume_rows import VolumeSelection
 from blockstore.models.multipart import decode_upload, encode_upload, parse_id
 from blockstore.runtime.http.messages import HttpRequest
 from blockstore.runtime.http.parsing import HttpParser
@@ -126,12 +128,20 @@ def _policy(data: bytes) -> object:
 
 def _web_path(data: bytes) -> object:
     path, _, query = data.partition(b"?")
-    return parse_web_path(path, parse_query(query.decode("latin-1")))
+    options = parse_query(query.decode("latin-1"))
+    form = options.get("form", b"").decode("latin-1")
+    return parse_web_path(path, options), VolumeSelection.parse(options), form and FormId.parse(form)
 
 
 S3 = {
     "page-place": FuzzTarget(
-        _web_path, [b"/b/p@monday/a%20b/", b"/b/photos/?file=..%2F%C3%BC"], tokens=TOKENS
+        _web_path,
+        [
+            b"/b/p@monday/a%20b/",
+            b"/b/photos/?file=..%2F%C3%BC",
+            b"/b/p/?sort=used&form=1.500000-0123456789abcdef",
+        ],
+        tokens=TOKENS,
     ),
     "quota": FuzzTarget(decode_quota, [encode_quota(1 << 40, 1_000, is_tree=False) or b""]),
     "versioning": FuzzTarget(
