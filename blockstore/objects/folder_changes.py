@@ -31,6 +31,8 @@ from blockstore.objects.versions.undeleting import copy_over
 HISTORY_VERSIONS_MAX: Final = 100
 REQUEST_BYTES_MAX: Final = 256 * KiB
 NAMES_MAX: Final = 10
+REPETITION_SECONDS: Final = 60.0
+"""A form that arrives this soon after the last write of its first sending counts as the same action."""
 
 FolderAction = Literal["delete", "restore", "upload"]
 StepKind = Literal["deleted", "added", "replaced", "done", "newer"]
@@ -211,7 +213,10 @@ async def plan_reversal(
         if head is not written:
             if _holds(head, wanted):
                 return Step(key, "done")
-            if action == "delete" or not _holds(head, written):  # The undo of a later write leaves a copy.
+            is_recent = stamp_of(head).created < stamp_of(written).created + REPETITION_SECONDS
+            is_twin = action == "upload" and is_recent and _is_repetition(head, written)
+            is_copy = action != "delete" and _holds(head, written)  # The undo of a later write leaves one.
+            if not (is_twin or is_copy):
                 return Step(key, "newer")
         if wanted is not None:
             return _bring_back(head, wanted, now)

@@ -26,7 +26,9 @@ class LoggedChange(NamedTuple):
 
 
 def command_gone() -> NotFound:
-    error = NotFound("undo data of the command, which has expired, was discarded or had to give way")
+    error = NotFound(
+        "undo data of the command, which has expired, was discarded or had to give way", "command", ""
+    )
     error.next_step = "`blockstore log` and `blockstore backup list` show whether other copies exist."
     return error
 

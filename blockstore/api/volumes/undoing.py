@@ -9,6 +9,7 @@ from blockstore.api.volumes.volume import WatchableVolume, ignore_progress
 from blockstore.arguments.boundary import check_methods
 from blockstore.client.timeouts import TimeLimit
 from blockstore.config import OPERATION_SECONDS
+lazy from blockstore.objects.versions.locks import unix_time_of
 lazy from blockstore.undo import operations
 lazy from blockstore.undo.objects import BucketReversal
 lazy from blockstore.undo.results import UndoableCommand, UndoResult
@@ -27,7 +28,7 @@ class UndoableVolume[SnapshotT](WatchableVolume[SnapshotT]):
         self,
         command: str | None = None,
         *,
-        since: datetime | None = None,
+        since: datetime | float | None = None,
         even_deleted: bool = False,
         dry_run: bool = False,
         progress: Callable[[int], object] = ignore_progress,
@@ -52,7 +53,7 @@ class UndoableVolume[SnapshotT](WatchableVolume[SnapshotT]):
             UndoIncomplete: Some names have changed since. The others are back.
         """
         self._check_watchable()
-        time = None if since is None else since.timestamp()
+        time = None if since is None else unix_time_of(since)
         if dry_run:
             return await operations.preview(self._session, command, time, timeout)
         new_reversal = self._new_reversal(timeout, even_deleted=even_deleted)

@@ -33,6 +33,7 @@ from blockstore.gateway.web.urls import Query, WebPath
 from blockstore.gateway.web.viewer import Viewer
 from blockstore.objects.folder_changes import (
     NAMES_MAX,
+    REPETITION_SECONDS,
     FolderAction,
     Plan,
     apply_plan,
@@ -43,8 +44,6 @@ from blockstore.runtime.http.messages import HttpRequest
 from blockstore.undo.command import CommandScope, fetch_terms
 from blockstore.undo.results import UndoableCommand, describe_command
 
-REPETITION_SECONDS: Final = 60.0
-"""A form that arrives this soon after the last change of its command continues that command."""
 CLOCK_MARGIN_SECONDS: Final = 600.0
 TICKET_CHARS_MAX: Final = 2_500
 NAMES_BYTES_MAX: Final = 1_000

@@ -128,6 +128,13 @@ def test_uploads_are_undone_one_after_the_other(served, editor, name, bucket):
     assert served.contents(bucket) == NOW | {"d/z": b"z"}
 
 
+def test_either_result_of_a_repeated_upload_undoes_it(served, editor, name, bucket):
+    submit = prepare(editor, name, "upload")
+    first, _ = submit(), submit()
+    assert editor.undo(first).status == 200
+    assert served.contents(bucket) == NOW
+
+
 def test_files_of_one_upload_never_replace_each_other(served, editor, name):
     bucket = served.bucket(name)
     assert editor.upload(f"/b/{name}/", {'a"b': b"1", "a%22b": b"2"}, replace="on").status == 400

@@ -49,6 +49,7 @@ def test_object_text_and_json_output_agree(command: CommandRunner, file: Path) -
     before = int(time.time())
     info = command("put", file, "a1:d/x", "--meta", "a=1", "--meta", "formula=e=m c²", "--json").json()
     assert before <= info["modified"] <= time.time()
+    assert [each["volume"] for each in info.pop("undoable")] == ["a1"]
     assert info == {
         "name": "d/x", "size": 2_000, "etag": info["etag"], "modified": info["modified"],
         "metadata": {"a": "1", "formula": "e=m c²"},

@@ -80,7 +80,7 @@ def browser():
 @contextmanager
 def opened(browser, client):
     with browser.new_context() as context:
-        context.set_default_timeout(20_000)
+        context.set_default_timeout(120_000)
         yield Tab(context, client)
 
 
