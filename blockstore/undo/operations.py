@@ -149,7 +149,7 @@ async def undo_commands(
             log = CommandReader(session, header, timeout)
             remaining = await new_reversal(log, on_restored).run()
             conflicts += remaining
-            if not remaining and not await _try_finish(session, log.id, header.sequence, timeout):
+            if not remaining and not await _try_finish(session, log.id, header, timeout):
                 conflicts.append((described.text, "the command was still running, or was closed meanwhile"))
     result = UndoResult(commands, n_restored, tuple(conflicts))
     if conflicts:
@@ -160,12 +160,13 @@ async def undo_commands(
     return result
 
 
-async def _try_finish(session: VolumeSession, command: bytes, sequence: int, timeout: TimeLimit) -> bool:
+async def _try_finish(session: VolumeSession, command: bytes, header: Entry, timeout: TimeLimit) -> bool:
     """Close a command that is undone. The condition proves that its entries were complete."""
     try:
-        await session.request(CloseUndo(((command, sequence),), is_undone=True), timeout)
-    except PreconditionFailed:
-        return False
+        await session.request(CloseUndo(((command, header.sequence),), is_undone=True), timeout)
+    except PreconditionFailed:  # Before it expires, a header goes only when another undo has finished.
+        state = await session.request(FetchUndo(command), timeout)
+        return state.header is None and state.now < describe_command(header).expires
     return True
 
 

@@ -10,6 +10,7 @@ import pytest
 
 import blockstore
 from blockstore.ids import MiB
+from blockstore.undo import operations
 from blockstore_cli.main import root
 from tests.support.command_line import command, mentions
 from tests.support.store.markers import fill_with, find_marker, new_marker
@@ -380,3 +381,15 @@ def test_final_replacement_says_so(store, command, line):
 
 def test_hint_names_the_store_that_was_given(store, command):
     assert "blockstore --store ./store undo b" in command("rm", "b:d/a", "--store", "./store").out
+
+
+def test_undo_succeeds_if_an_interrupted_one_finishes_first(store, command, monkeypatch):
+    try_finish = operations._try_finish
+
+    async def finish_twice(*arguments):
+        assert await try_finish(*arguments)
+        return await try_finish(*arguments)
+
+    monkeypatch.setattr(operations, "_try_finish", finish_twice)
+    command("rm", "b:d/a")
+    assert mentions(command("undo", "b", "--yes").out, "Restored 1 item")
