@@ -23,8 +23,9 @@ from blockstore.codec.versions import object_key
 from blockstore.config import BATCH_KEYS_MAX
 from blockstore.grouping import split_into_groups
 from blockstore.ids import KiB
-from blockstore.models.bucket import name_of
+from blockstore.models.bucket import decode_meta, name_of
 from blockstore.models.object_time import with_time
+from blockstore.models.s3_metadata import s3_etag
 from blockstore.objects.conditional_changes import ConditionalChange, apply_each
 from blockstore.objects.versions.undeleting import copy_over
 
@@ -234,8 +235,14 @@ def _holds(head: Entry, version: Entry | None) -> bool:
 
 
 def _is_repetition(entry: Entry, written: Entry) -> bool:
-    has_same_kind = stamp_of(entry).is_marker == stamp_of(written).is_marker
-    return has_same_kind and (entry.size, entry.crc) == (written.size, written.crc)
+    """Return True for two delete markers, or for two uploads with the same MD5."""
+    are_markers = stamp_of(entry).is_marker, stamp_of(written).is_marker
+    return all(are_markers) if any(are_markers) else _etag_of(entry) == _etag_of(written)
+
+
+def _etag_of(entry: Entry) -> str:
+    modified, metadata = decode_meta(entry.meta)
+    return s3_etag(metadata, entry.sequence, entry.crc, modified)
 
 
 def _delete(head: Entry) -> Step:

@@ -12,7 +12,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from blockstore.client.versions import format_version_id
-from blockstore.codec.checksum import crc32c
 from blockstore.codec.messages import ABSENT, ANY
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, PreconditionFailed
 from blockstore.gateway.objects.buckets import OpenBucket
@@ -45,26 +44,22 @@ def check_relative_name(name: str) -> None:
         raise InvalidRequest(f"The name {name[:80]!r} has an empty part, or `.` or `..` as a part.")
 
 
-@dataclass(slots=True)
 class _FileBody:
-    form: FormReader
-    n_bytes: int = 0
-    crc: int = 0
+    def __init__(self, form: FormReader) -> None:
+        self._form, self._digest = form, hashlib.md5(usedforsecurity=False)
+        self.n_bytes = 0
 
     async def read(self) -> bytes:
-        data = await self.form.read()
-        self.n_bytes, self.crc = self.n_bytes + len(data), crc32c(data, self.crc)
+        data = await self._form.read()
+        self.n_bytes += len(data)
+        self._digest.update(data)
         return data
 
-    def matches(self, stored: ObjectDownload) -> bool:
-        return (self.n_bytes, self.crc) == (stored.entry.size, stored.entry.crc)
-
     async def compare(self, stored: ObjectDownload) -> bool:
-        """Read the whole body, and return True if the object's checksums prove it equal."""
-        digest = hashlib.md5(usedforsecurity=False)
-        while data := await self.read():
-            digest.update(data)
-        return self.matches(stored) and stored.etag == digest.hexdigest()
+        """Read the rest of the body, and return True if the object has its size and MD5."""
+        while await self.read():
+            pass
+        return (self.n_bytes, self._digest.hexdigest()) == (stored.entry.size, stored.etag)
 
 
 @dataclass(slots=True)
@@ -192,13 +187,13 @@ class FormUpload:
             )
         except PreconditionFailed:
             stored = await self._try_stat(name)
-            if stored is not None and not await body.read() and body.matches(stored):
+            if stored is not None and await body.compare(stored):
                 return UploadOutcome(name, 200, body.n_bytes)
             message = "Another client created a file with this name during the upload. Upload the file again."
             previous = object_info_of(stored.entry) if stored else None
             return UploadOutcome(name, 409, previous=previous, error=message)
         # What this form's repetition has stored is no older than the form.
-        is_unchanged = stored is not None and body.matches(stored) and stored.modified < self._loaded
+        is_unchanged = stored is not None and await body.compare(stored) and stored.modified < self._loaded
         if stamp is not None and previous is not None and not is_unchanged:
             self._replacements[name] = stamp.id
         version = format_version_id(stamp) if stamp else None

@@ -7,6 +7,7 @@ from urllib.parse import unquote
 
 import pytest
 
+from blockstore.codec.checksum import crc32c
 from blockstore.errors import Unavailable
 from blockstore.gateway.web import browsing, folder_actions, paging
 from blockstore.objects import folder_changes
@@ -122,7 +123,7 @@ def test_uploads_are_undone_one_after_the_other(served, editor, name, bucket):
     form_id = editor.get(f"/b/{name}/d/").all("input", name="form")[0]["value"]
     for _ in range(2):
         first = editor.upload(f"/b/{name}/d/", {"a": b"v2", "z": b"z"}, form=form_id, replace="on")
-    second = editor.upload(f"/b/{name}/d/", {"a": b"v3", "same": b"same"}, replace="on")
+    second = editor.upload(f"/b/{name}/d/", {"a": b"v3", "z": b"z"}, replace="on")
     assert "had this content already" in second.text
     assert [editor.undo(result).status for result in (second, first)] == [200, 200]
     assert served.contents(bucket) == NOW | {"d/z": b"z"}
@@ -133,6 +134,14 @@ def test_either_result_of_a_repeated_upload_undoes_it(served, editor, name, buck
     first, _ = submit(), submit()
     assert editor.undo(first).status == 200
     assert served.contents(bucket) == NOW
+
+
+def test_different_content_with_the_same_crc_is_no_repetition(served, editor, name, bucket):
+    ours, theirs = (text + crc32c(text).to_bytes(4, "little") for text in (b"ours", b"them"))
+    assert crc32c(ours) == crc32c(theirs)
+    editor.upload(f"/b/{name}/", {"twin": theirs})
+    assert editor.undo(editor.upload(f"/b/{name}/", {"twin": ours}, replace="on")).status == 200
+    assert served.contents(bucket)["twin"] == theirs
 
 
 def test_files_of_one_upload_never_replace_each_other(served, editor, name):

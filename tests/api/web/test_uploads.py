@@ -204,11 +204,17 @@ def test_repeated_upload_succeeds_only_for_the_same_content(served, editor, name
     assert editor.upload(f"/b/{name}/", {"a": b"two"}).status == 409
 
     async def second(*arguments, **options):
-        await bucket.put("raced", b"same")
+        body = iter([b"same", b""])
+
+        async def read():
+            return next(body)
+
+        await write_object(*arguments[:3], read, {})
         return await write_object(*arguments, **options)
 
     monkeypatch.setattr(uploading, "write_object", second)
     assert editor.upload(f"/b/{name}/", {"raced": b"same"}).status == 200
+    assert served.contents(bucket) == {"a": b"one", "b": bytes(2 * MiB), "raced": b"same"}
 
 
 def test_result_of_many_files_fits_a_url_and_lists_problems_first(served, editor, name):
