@@ -185,13 +185,14 @@ async def test_clone_chain_retains_only_what_last_clone_needs(tmp_path: Path) ->
 async def test_later_owners_do_not_discard_the_index_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    forgotten, forget_runs = list[Checkpointer](), Checkpointer.forget_runs
+    monkeypatch.setattr(Checkpointer, "forget_runs", lambda self: (forgotten.append(self), forget_runs(self)))
     async with running(tmp_path) as harness:
         await cloned(harness)
-        before = harness.checkpointed()
         await harness.store.delete_bucket("parent")
-        await async_wait_until(lambda: harness.checkpointed() > before)
-    forgotten = list[Checkpointer]()
-    monkeypatch.setattr(Checkpointer, "forget_runs", forgotten.append)
+        # The volume's previous owner may also write a checkpoint, so only this one counts.
+        await async_wait_until(lambda: forgotten and not forgotten[-1].is_obsolete)
+    forgotten.clear()
     async with running(tmp_path) as harness:
         assert await is_intact(await harness.store.bucket("clone"))
         owned = harness.node.host._owned[VOLUME]
