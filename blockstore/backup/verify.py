@@ -83,12 +83,9 @@ def verify_files(
     if not read_data:
         on_progress(len(needed), 0)
         return problems
-    with ThreadPoolExecutor(N_THREADS) as pool:
-        chosen = [file for file in existing.values() if _share_of(file, share[1]) == share[0]]
-        for stored, reason in pool.map(lambda file: (file, _check_digest(repository, file)), chosen):
-            on_progress(1, stored.size)
-            if reason:
-                problems.setdefault(stored.name, reason)
+    chosen = [file for file in existing.values() if _share_of(file, share[1]) == share[0]]
+    for name, reason in _check_digests(repository, chosen, on_progress).items():
+        problems.setdefault(name, reason)
     for stored in repository.files.list("prints"):
         try:
             repository.read_fingerprints(stored.name)
@@ -104,7 +101,11 @@ def verify_files(
 
 
 def verify_due_packs(
-    repository: Repository, since: float, now: float, on_notice: Callable[[str], None]
+    repository: Repository,
+    since: float,
+    now: float,
+    on_notice: Callable[[str], None],
+    on_progress: OnProgress,
 ) -> set[str]:
     """Read one share of the packs for each day (UTC) that began after `since`, and return the damaged ones.
 
@@ -118,9 +119,8 @@ def verify_due_packs(
     due = [file for file in repository.files.list("packs") if _share_of(file, MONTH_DAYS) in shares]
     if due:
         on_notice(f"Verifying {format_size(sum(file.size for file in due))} of the repository.")
-    with ThreadPoolExecutor(N_THREADS) as pool:
-        reasons = pool.map(lambda file: _check_digest(repository, file), due)
-        return {file.name for file, reason in zip(due, reasons, strict=True) if reason == _MODIFIED}
+    problems = _check_digests(repository, due, on_progress)
+    return {name for name, reason in problems.items() if reason == _MODIFIED}
 
 
 def _share_of(stored: StoredFile, n_parts: int) -> int:
@@ -130,6 +130,19 @@ def _share_of(stored: StoredFile, n_parts: int) -> int:
         return int(digest, 16) % n_parts
     except ValueError:  # not a repository file
         return 0
+
+
+def _check_digests(
+    repository: Repository, files: Iterable[StoredFile], on_progress: OnProgress
+) -> dict[str, str]:
+    """Read the files, and return the reason for each one that is unreadable or modified."""
+    problems = dict[str, str]()
+    with ThreadPoolExecutor(N_THREADS) as pool:
+        for stored, reason in pool.map(lambda file: (file, _check_digest(repository, file)), files):
+            on_progress(1, stored.size)
+            if reason:
+                problems[stored.name] = reason
+    return problems
 
 
 def _check_digest(repository: Repository, stored: StoredFile) -> str:

@@ -121,6 +121,7 @@ def back_up(
     is_alone: bool = True,
     scheduled_as: str = "",
     on_notice: Callable[[str], None] = log.warning,
+    on_verified: OnProgress = lambda n_files, n_bytes: None,
     on_extended: OnProgress = lambda n_files, n_bytes: None,
     on_locked: Callable[[LockResult], None] = lambda result: None,
 ) -> Generator[tuple[str, BackupResult | BlockStoreError]]:
@@ -160,7 +161,7 @@ def back_up(
         times = [taken_of(file.name) for file in repository.files.list("versions")]
         yield from run_passes()
         is_verified = True
-        if _find_new_damage(repository, times, on_notice):
+        if _find_new_damage(repository, times, on_notice, on_verified):
             yield from run_passes()
 
     try:
@@ -181,12 +182,15 @@ def back_up(
 
 
 def _find_new_damage(
-    repository: Repository, earlier_runs: Sequence[float], on_notice: Callable[[str], None]
+    repository: Repository,
+    earlier_runs: Sequence[float],
+    on_notice: Callable[[str], None],
+    on_progress: OnProgress,
 ) -> bool:
     """Verify the packs that are due since the previous run. Return True if a newest version is damaged."""
     now = time.time()
     since = max((taken for taken in earlier_runs if taken <= now), default=now)
-    packs = verify_due_packs(repository, since, now, on_notice)
+    packs = verify_due_packs(repository, since, now, on_notice, on_progress)
     packs = packs and packs - repository.damaged_packs().keys()
     if not packs:
         return False

@@ -109,6 +109,7 @@ def run(repository: str, names: tuple[str, ...], key_file: Path | None) -> None:
     """
     lower_priority()
     progress, locked = ProgressLine("read", 0, 0), ProgressLine("locked", 0, 0)
+    verified = ProgressLine("verified", 0, 0)
     exit_code, will_retry, run_errors = 0, False, list[BlockStoreError]()
 
     def begin(name: str) -> OnProgress:
@@ -134,6 +135,7 @@ def run(repository: str, names: tuple[str, ...], key_file: Path | None) -> None:
             lambda: fetch_valid_credentials(store),
             begin,
             on_notice=print_notice,
+            on_verified=verified.advance,
             on_extended=locked.advance,
             on_locked=report_locks,
         )
@@ -153,6 +155,7 @@ def run(repository: str, names: tuple[str, ...], key_file: Path | None) -> None:
                 print_notice(f"skipped: {name}:{escape_name(result.names[key])}: {reason}")
                 exit_code = Corrupt.exit_code
             will_retry |= len(result.unread) > len(result.oversized)
+        verified.end()
         if is_empty:
             print_result({}, "The store has no volumes to back up.")
     if exit_code:

@@ -16,6 +16,7 @@ from blockstore.backup.storage.object_lock import LockResult
 from blockstore.backup.writing import run_report, store_backup
 from blockstore.control.health import backup_outcomes
 from blockstore.errors import PermissionDenied, Unavailable
+from blockstore_cli import output
 from tests.integration.backup.test_rebuild_coverage import command, site
 from tests.support.backup.fixtures import SECRET, damage
 from tests.support.calendar_days import days
@@ -149,6 +150,14 @@ def test_manual_runs_replace_a_corrupted_pack_within_four_weeks(days, site, inte
         site.back_up()
     site.rebuild()
     assert site.contents() == {"a": value}
+
+
+def test_verification_shows_progress_at_a_terminal(days, site, monkeypatch):
+    site.back_up(a=b"1")
+    days.advance(40)
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    monkeypatch.setattr(output, "PROGRESS_SECONDS", 0)
+    assert "verified 1" in site.command("backup", "run", site.path, "--store", site.directory / "old").err
 
 
 def test_listing_with_a_damaged_version_fails(site):
