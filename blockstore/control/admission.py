@@ -17,6 +17,7 @@ from blockstore.control.state.scopes import find_scope, require_name, require_vo
 from blockstore.control.state.terms import find_terms
 from blockstore.control.state.views import Views
 from blockstore.errors import PermissionDenied
+from blockstore.ids import NodeId
 from blockstore.runtime.interfaces import Peer
 from blockstore.runtime.roles import check_role
 
@@ -98,6 +99,15 @@ def is_own_certificate(views: Views, record: NodeRecord, fingerprint: str) -> bo
     if (next_key := views.next_key(record.node)) is not None and next_key.fingerprint == fingerprint:
         return True
     return not fingerprint or record.fingerprint in ("", fingerprint)
+
+
+def check_not_removed(views: Views, name: str) -> None:
+    """Reject a removed node by its name. IDs only grow, so an unassigned one may have just joined."""
+    node = NodeId(int(name[:20]))
+    members = [record.node for record in views.nodes()]
+    # The members that a starting node remembers include no counter.
+    if node not in members and node < max([views.next_id("node"), *members]):
+        raise PermissionDenied(f"Node {node} has been removed from this cluster.")
 
 
 def listed_fingerprints(views: Views) -> frozenset[str]:

@@ -39,7 +39,7 @@ from blockstore.codec.messages import (
     Volumes,
     WireMessage,
 )
-from blockstore.control.admission import CLIENTS
+from blockstore.control.admission import CLIENTS, check_not_removed
 from blockstore.control.handlers import (
     access,
     archives,
@@ -81,7 +81,7 @@ from blockstore.errors import (
     Unavailable,
 )
 from blockstore.runtime.handler_errors import fail_call
-from blockstore.runtime.interfaces import Clock, IncomingCall, Network, Peer
+from blockstore.runtime.interfaces import Clock, IncomingCall, Network, Peer, host_port
 from blockstore.runtime.roles import check_role
 
 log = logging.getLogger("blockstore.control")
@@ -144,6 +144,8 @@ class ControlDispatcher:
         self._parked: list[_ParkedCall] = []
         self._n_in_flight = 0
         self._nursery: trio.Nursery | None = None
+        self.rejection = ""
+        """Why the other nodes reject this one, whose replica is then frozen. Empty if they do not."""
 
     async def run(self) -> None:
         """Host the tasks that serve requests and end credentials, until cancelled."""
@@ -163,12 +165,23 @@ class ControlDispatcher:
             check_allowed(call.peer, call.message)
             if not self._replica.has_state and type(call.message) not in (Transact, FetchControlSnapshot):
                 raise self._startup.build_error(self._nursery)
+            if self.rejection and not self._replica.leader and call.peer.kind != "node":
+                raise self._build_rejection_error()
             if call.peer.role == JOIN:  # the connection may have outlived the credential
                 credentials.check_join_credential(self._replica.views, call.peer, self._clock.wall())
             route.handle(self, call, call.message)
         except BlockStoreError as error:
             call.fail(error)
         return True
+
+    def _build_rejection_error(self) -> Unavailable:
+        """Return the error that makes a client try its other addresses."""
+        me, nodes = self._replica.me, self._replica.last_known_views.nodes()
+        others = ", ".join(host_port(node.host, node.port) for node in nodes if node.node != me)
+        return Unavailable(
+            f"Node {me} serves no requests, because its peers reject it: {self.rejection}. If it was "
+            f"removed, stop it, and use the other nodes, which were last at {others}."
+        )
 
     def wake(self) -> None:
         """Respond to the parked calls that are ready or have timed out."""
@@ -319,6 +332,8 @@ class ControlDispatcher:
 
     def _fetch_snapshot(self, call: IncomingCall, message: FetchControlSnapshot) -> None:
         """Respond with the current Raft snapshot, or raise Unavailable if it is too old."""
+        if call.peer.name.isdecimal():  # Without TLS, a connection outlives the removal of its node.
+            check_not_removed(self._replica.last_known_views, call.peer.name)
         index, term, data = self._replica.raft.current_snapshot()
         if index < message.at_least:
             raise Unavailable(

@@ -474,6 +474,10 @@ class ControlPlane:
             check_join_credential(self.last_known_views, peer, self._clock.wall())
         return peer
 
+    def set_rejection(self, reason: str) -> None:
+        """Refuse clients while the peers reject this node for `reason`. "" ends that."""
+        self._calls.rejection = reason
+
     def handle(self, call: IncomingCall) -> bool:
         """Accept the call and return True if it is a control plane request. The response may follow later."""
         return self._generations.handle(call) or self._calls.handle(call)

@@ -4,8 +4,10 @@ A node with the wrong `node.pem` is rejected on every RPC connection, although t
 may still work. Such a node must not announce itself, lead the control plane or report readiness.
 
 A node knows its registered certificates, so a wrong one is detected locally. Only peers know whether the
-node was removed while it was down, so they are queried. A peer that does not respond does not count as a
-rejection, so the first node to start is accepted.
+node was removed, so they are queried. A peer that does not respond does not count as a rejection, so the
+first node to start is accepted.
+
+A rejected node refuses its clients, because it would show outdated metadata and report its peers as down.
 """
 
 from __future__ import annotations
@@ -68,9 +70,10 @@ class AdmissionMonitor:
         while True:
             rejection = None if self._is_participating() else await self._check_admission()
             # Require the same result twice: not every peer knows a new node yet.
-            if rejection != self.refusal and rejection in (None, previous):
-                self._report(rejection)
+            if rejection != self.refusal:
                 backoff.reset()
+                if rejection in (None, previous):
+                    self._report(rejection)
             previous = rejection
             if rejection is None:
                 self._admitted.set()
@@ -93,6 +96,7 @@ class AdmissionMonitor:
     def _report(self, rejection: NodeRejection | None) -> None:
         """Store and log a new rejection, or the end of one if `rejection` is None."""
         self.refusal = rejection
+        self._control.set_rejection("" if rejection is None else rejection.reason)
         me = self._control.me
         if rejection is None:
             log.info("node_accepted node=%d", me)

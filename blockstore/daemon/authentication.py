@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from blockstore.codec.messages import Hello
+from blockstore.control.admission import check_not_removed
 from blockstore.control.service import ControlPlane
 from blockstore.control.transactions.node_keys import node_of_bus_key
 from blockstore.daemon.setup.node_directory import NodeFile
@@ -33,16 +34,9 @@ class Authenticator:
         check_expected_node(hello.cluster, hello.node, self._node_file.cluster, self._node_file.node)
         kind, _, name = hello.name.partition(" ")
         if kind == "node" and name.isdecimal():
-            self._check_not_removed(name)
+            check_not_removed(self._control().last_known_views, name)
             return Peer("node", name, "node")
         return Peer("client", hello.name[:64], "admin")
-
-    def _check_not_removed(self, name: str) -> None:
-        """Reject a removed node. IDs only grow, so one above all known IDs may have just joined."""
-        members = [record.node for record in self._control().last_known_views.nodes()]
-        node = int(name[:20])
-        if node < max(members, default=0) and node not in members:
-            raise PermissionDenied(f"Node {node} has been removed from this cluster.")
 
     def _peer_of(self, certificate: bytes) -> Peer:
         """Return the peer that a certificate identifies, or raise PermissionDenied."""

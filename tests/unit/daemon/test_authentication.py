@@ -13,7 +13,7 @@ from blockstore.codec.credential import Authority, Bundle, create_authority, iss
 from blockstore.codec.files.control_record import CredentialRecord, NodeRecord, Transaction, encode_record
 from blockstore.codec.messages import Hello, Ping
 from blockstore.control.admission import admit
-from blockstore.control.state.views import credential_key, node_key
+from blockstore.control.state.views import counter_key, credential_key, node_key
 from blockstore.daemon.embedded_backend import READER, EmbeddedBackend
 from blockstore.daemon.node import StorageNode, open_node
 from blockstore.daemon.setup.node_directory import NodeDirectory
@@ -104,12 +104,13 @@ def test_plain_cluster_takes_identity_from_hello(keys: dict[str, Bundle]) -> Non
             node._admission.authorize(None, hello)
 
 
-def test_plain_cluster_rejects_a_removed_node_but_not_a_new_one(keys: dict[str, Bundle]) -> None:
+@pytest.mark.parametrize(("removed", "also_unknown"), [(2, ()), (3, ()), (2, (counter_key("node"),))])
+def test_plain_cluster_rejects_a_removed_node_but_not_a_new_one(keys, removed, also_unknown):
     node, cluster = node_of(keys, "plain"), ControlStateHarness(3)
-    cluster.apply(Transaction(cluster.requests.next(), (), (), (node_key(NodeId(2)),)))
+    cluster.apply(Transaction(cluster.requests.next(), (), (), (node_key(NodeId(removed)), *also_unknown)))
     node.control.last_known_views = cluster.views
     with pytest.raises(PermissionDenied, match="removed"):
-        node._admission.authorize(None, Hello("node 2", "1.0"))
+        node._admission.authorize(None, Hello(f"node {removed}", "1.0"))
     assert node._admission.authorize(None, Hello("node 4", "1.0")).role == "node"
 
 
