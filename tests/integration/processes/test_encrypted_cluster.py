@@ -228,6 +228,30 @@ def test_cluster_is_recovered_with_the_recovery_key(cluster, keys, command, monk
     verify(cluster)
 
 
+def test_cluster_is_recovered_from_sealed_reports(cluster, keys, command, monkeypatch, tmp_path):
+    cluster.stop()
+    first, *others = [node.directory for node in cluster.nodes]
+    monkeypatch.setenv(DISK_KEY_FILE_VARIABLE, str(keys["master"]))
+    command("disk-key", "change", others[1], keys["wrong"])
+    for directory in (first, *others):
+        shutil.rmtree(directory / "control")
+    options = []
+    for directory, key in zip(others, ("master", "wrong"), strict=True):
+        monkeypatch.setenv(DISK_KEY_FILE_VARIABLE, str(keys[key]))
+        command("cluster", "recover", directory, "--collect", tmp_path / f"{key}.found")
+        options += ["--from", tmp_path / f"{key}.found"]
+    command("disk-key", "change", others[1], keys["master"])
+    assert not find_marker(tmp_path, marker=MARKER)
+
+    monkeypatch.setenv(DISK_KEY_FILE_VARIABLE, str(keys["master"]))
+    assert "recovery key" in command("cluster", "recover", first, *options, code=77).err
+    assert not (first / "control").exists()
+    monkeypatch.setenv(DISK_KEY_FILE_VARIABLE, str(keys["recovery"]))
+    command("cluster", "recover", first, *options, "--yes")
+    cluster.start()
+    verify(cluster)
+
+
 def test_guide_converts_a_running_cluster(keys, command, tmp_path, monkeypatch):
     section = (ROOT / "docs/operating/encryption.md").read_text().partition("### Converting")[2]
     join, start, remove = re.findall(r"^blockstore (.*?)(?: &)?$", section, re.MULTILINE)[:3]
