@@ -46,7 +46,7 @@ help:
 	@echo "make kubernetes   Test the manifests and the CSI driver on Kubernetes (root; KEEP=1 only starts the cluster)"
 	@echo "make radosgw      Test backups, locks, archives and imports with Ceph's S3 gateway"
 	@echo "make chaos        Kill and freeze nodes under load, then verify every acknowledged write"
-	@echo "make endurance    Run real programs for an hour on a full cluster with modest hardware (root; SEED=...)"
+	@echo "make endurance    Run real programs for an hour on a full cluster with modest hardware (root; SEED=..., ENCRYPT=1)"
 	@echo "make endurance-short  Run the same test for a few minutes, with a fixed seed (root)"
 	@echo "make mutants      Run mutation testing (JOBS=2, SEED=..., CHANGED=REV)"
 	@echo "make soak         Replay the recorded seeds, then search with new ones (MINUTES=60, SEED=...)"
@@ -82,7 +82,7 @@ chaos: $(VENV)/installed
 	@$(BIN)/python -m chaos
 
 endurance: $(VENV)/installed-programs
-	@$(BIN)/python -m chaos.endurance $(if $(SEED),--seed $(SEED))
+	@$(BIN)/python -m chaos.endurance $(if $(SEED),--seed $(SEED)) $(if $(ENCRYPT),--encrypt)
 
 endurance-short: $(VENV)/installed-programs
 	@$(BIN)/python -m chaos.endurance --short --seed 1

@@ -30,13 +30,14 @@ def _parse_options() -> tuple[int, EnduranceProfile, tuple[str, ...]]:
     parser = argparse.ArgumentParser(prog="python -m chaos.endurance", description=__doc__)
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32), help="default: random")
     parser.add_argument("--short", action="store_true", help="run for a few minutes on smaller, faster disks")
+    parser.add_argument("--encrypt", action="store_true", help="encrypt the nodes' disks")
     parser.add_argument(
         "--source",
         type=Path,
         default=Path(__file__).parents[2],
         help="the checkout to test (default: this one)",
     )
-    defaults = asdict(EnduranceProfile())
+    defaults = {name: value for name, value in asdict(EnduranceProfile()).items() if name != "is_encrypted"}
     for name, value in defaults.items():
         parser.add_argument(
             f"--{name.replace('_', '-')}", type=type(value), metavar="N", help=f"default: {value:g}"
@@ -44,7 +45,7 @@ def _parse_options() -> tuple[int, EnduranceProfile, tuple[str, ...]]:
     options = parser.parse_args()
     changes = {name: value for name in defaults if (value := getattr(options, name)) is not None}
     profile, tree = (
-        replace(SHORT if options.short else EnduranceProfile(), **changes),
+        replace(SHORT if options.short else EnduranceProfile(), is_encrypted=options.encrypt, **changes),
         options.source.resolve(),
     )
     if not all(value > 0 for value in changes.values()):

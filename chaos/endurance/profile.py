@@ -53,6 +53,7 @@ class EnduranceProfile:
     pace_margin: float = 1.3  # They aim at this multiple, because faults and growth take part of the time.
     day_seconds: float = 150.0  # See `launcher.py`.
     fault_seconds: float = 120.0
+    is_encrypted: bool = False
 
     @property
     def seconds(self) -> float:

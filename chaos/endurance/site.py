@@ -7,6 +7,7 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
+from blockstore.config import DISK_KEY_FILE_VARIABLE
 from blockstore.daemon.local_cluster import LocalCluster, LocalNode
 from blockstore.ids import MiB
 from chaos.cluster import ChaosCluster
@@ -46,7 +47,7 @@ class ModestCluster(ChaosCluster):
     def __init__(self, directory: Path, profile: EnduranceProfile, source: tuple[str, ...]) -> None:
         super().__init__(directory, len(HOSTS), plain=False, with_hosts=True)
         self._profile, self._source = profile, source
-        self._calendar = directory / "calendar"
+        self._calendar, self._key_file = directory / "calendar", directory / "master.key"
         self._limits: dict[int, HostLimits] = {}
         self._host_stack = ExitStack()
 
@@ -68,6 +69,7 @@ class ModestCluster(ChaosCluster):
         disk.make(int(profile.disk_mib * spec.relative_size) * MiB, spec.file_system)
         stack.callback(run_program, "umount", "--lazy", disk.path)
         options = ["--advertise", f"node-{host}.test:{PORT}", "--machine", f"node-{host}"]
+        options += ["--encrypt"] * profile.is_encrypted
         if replaced is not None:
             options += ["--replace", str(replaced.node)]
         node = self._make_node(self.cluster, host, disk, *options)
@@ -78,6 +80,8 @@ class ModestCluster(ChaosCluster):
 
     def _make_hosts(self, stack: ExitStack) -> LocalCluster:
         self._calendar.write_bytes(bytes(1))
+        if self._profile.is_encrypted:
+            run_program(sys.executable, "-m", "blockstore_cli.main", "disk-key", "create", self._key_file)
         self.lab = stack.enter_context(NamespaceNetwork(len(HOSTS)))
         names = self._directory / "hosts"
         names.write_text("127.0.0.1 localhost\n" + "".join(f"{address(n)} node-{n}.test\n" for n in HOSTS))
@@ -90,4 +94,5 @@ class ModestCluster(ChaosCluster):
         return self.cluster
 
     def _wrapper(self, host: int) -> tuple[str, ...]:
-        return (*self._limits[host].wrapper, *super()._wrapper(host), *self._source)
+        key = ("env", f"{DISK_KEY_FILE_VARIABLE}={self._key_file}") if self._profile.is_encrypted else ()
+        return (*self._limits[host].wrapper, *super()._wrapper(host), *self._source, *key)
