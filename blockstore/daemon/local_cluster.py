@@ -285,10 +285,17 @@ class LocalCluster:
 
     def start(self) -> None:
         """Start every daemon that is not running, and wait until all are ready."""
+        self.spawn()
+        self.wait_ready()
+
+    def spawn(self) -> None:
+        """Start every daemon that is not running, without waiting for it."""
         for node in self.nodes:
             if not node.running:
                 _check_free(node.address)
                 node.spawn()
+
+    def wait_ready(self) -> None:
         for node in self.nodes:
             node.wait_ready()
 

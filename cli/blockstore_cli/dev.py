@@ -13,7 +13,7 @@ import click
 
 import blockstore
 from blockstore.api.opening import check_memory
-from blockstore.daemon.local_cluster import DEFAULT_PORT, LocalCluster, find_free_ports
+from blockstore.daemon.local_cluster import DEFAULT_PORT, READY_SECONDS_MAX, LocalCluster, find_free_ports
 from blockstore.daemon.setup import setup
 from blockstore.daemon.setup.machine_name import read_machine_name
 from blockstore.daemon.setup.node_directory import NodeDirectory
@@ -191,7 +191,7 @@ def _start_cluster(
         for node in cluster.nodes:
             node.memory_bytes = memory_bytes
         try:
-            cluster.start()
+            cluster.spawn()
         except AddressInUse as error:
             error.next_step = (
                 f"If this cluster is already running, use it with `export BLOCKSTORE={cluster.location}`. "
@@ -199,22 +199,25 @@ def _start_cluster(
                 "changed."
             )
             raise
-        _drop_removed_nodes(cluster)
+        _drop_removed_nodes(cluster)  # Their peers reject them, so they would never be ready.
+        cluster.wait_ready()
         yield cluster
 
 
 def _drop_removed_nodes(cluster: LocalCluster) -> None:
     """Stop and drop the nodes that still have a directory but were removed from the cluster."""
-    deadline = time.monotonic() + SETTLE_SECONDS_MAX
+    deadline = time.monotonic() + READY_SECONDS_MAX + SETTLE_SECONDS_MAX
     leader = None
-    with blockstore.connect(cluster.location, credentials=cluster.credentials) as store:
-        while leader is None and time.monotonic() < deadline:
-            with suppress(Unavailable):
-                leader_id = store.status(timeout=5.0).leader
-                leader = next((node for node in cluster.nodes if node.node == leader_id), None)
-            time.sleep(0.05)
+    while leader is None and time.monotonic() < deadline and all(node.running for node in cluster.nodes):
+        with (
+            suppress(Unavailable),
+            blockstore.connect(cluster.location, credentials=cluster.credentials, timeout=1.0) as store,
+        ):
+            leader_id = store.status(timeout=5.0).leader
+            leader = next((node for node in cluster.nodes if node.node == leader_id), None)
+        time.sleep(0.05)
     if leader is None:
-        return  # `wait_until_settled` reports the problem.
+        return  # `wait_ready` or `wait_until_settled` reports the problem.
     with blockstore.connect(f"tcp://{leader.address}", credentials=cluster.credentials) as store:
         members = {node.node for node in store.status().nodes}
     for node in [candidate for candidate in cluster.nodes if candidate.node not in members]:

@@ -107,13 +107,15 @@ def test_the_same_directory_is_the_same_cluster(tmp_path: Path, capsys: pytest.C
     assert "--nodes" in capsys.readouterr().err
 
 
-def test_removed_node_is_not_restarted(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("options", "removed"), [((), 1), (("--plain",), 2)], ids=["tls", "plain"])
+def test_removed_node_is_not_restarted(tmp_path, options, removed):
     # Another process could take the default port between runs.
     folder, port = str(tmp_path / "d"), str(find_free_ports(2))
-    with dev("--nodes", "2", "--dir", folder, "--plain", "--port", port) as (_, first):
-        assert main.run(["node", "remove", "2", "--yes", "--wait", "--store", first["store"]]) == 0
+    with dev("--nodes", "2", "--dir", folder, *options, "--port", port) as (_, first):
+        admin = ["--store", first["store"], *([] if options else ["--credentials", first["credentials"]])]
+        assert main.run(["node", "remove", str(removed), "--yes", "--wait", *admin]) == 0
     with dev("--dir", folder) as (_, second):
-        assert [node["id"] for node in second["nodes"]] == [1]
+        assert [node["id"] for node in second["nodes"]] == [3 - removed]
 
 
 def test_nonempty_directory_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -330,7 +330,7 @@ def test_dev_restarts_existing_cluster_unchanged(
 ) -> None:
     calls: list[Any] = []
     cluster: Any = FakeDevCluster()
-    cluster.security, cluster.start = "tls", recorded(calls)
+    cluster.security, cluster.spawn, cluster.wait_ready = "tls", recorded(calls), lambda: None
     for number, item in enumerate(cluster.nodes):
         item.address, item.directory = f"127.0.0.1:{7440 + 2 * number}", Path(f"/c/{number}")
     monkeypatch.setattr(dev.LocalCluster, "exists", lambda directory: directory == Path("/c"))
@@ -346,7 +346,7 @@ def test_dev_restarts_existing_cluster_unchanged(
         return
     assert re.match(r".*3 nodes .*/c\b", printed)
     assert len(calls) == 1
-    cluster.start = ResultSequence(AddressInUse("127.0.0.1:7440"))
+    cluster.spawn = ResultSequence(AddressInUse("127.0.0.1:7440"))
     say("dev --dir /c", code=69)
     assert "export BLOCKSTORE=tcp://127.0.0.1:7440" in say.err
 
