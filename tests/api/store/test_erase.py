@@ -238,12 +238,13 @@ async def test_volume_at_its_quota_is_erased(store: aio.Store, root: Path) -> No
 
 
 async def test_audit_events_are_listed_and_stay(store: aio.Store) -> None:
-    bucket = await store.create_bucket("logged")
-    await store.set_delete_logging("logged", True)
+    name = new_marker().lower()  # The variants share a cluster, whose trail outlives their buckets.
+    bucket = await store.create_bucket(name)
+    await store.set_delete_logging(name, True)
     await bucket.put("alice", b"1")
     await bucket.delete("alice")
-    before = (await store.audit_trail(volume="logged")).events
-    result = await store.erase("logged")
+    before = (await store.audit_trail(volume=name)).events
+    result = await store.erase(name)
     assert [event.subject for event in result.events] == ["alice"]
-    *unchanged, last = (await store.audit_trail(volume="logged")).events
+    *unchanged, last = (await store.audit_trail(volume=name)).events
     assert (tuple(unchanged), last.code) == (before, "erasure")
