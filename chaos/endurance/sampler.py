@@ -170,7 +170,7 @@ class ResourceSampler:
         try:
             disks = {node: os.statvfs(path) for node, path in self._find_disks().items()}
             copies = [
-                file.read_bytes()
+                self._site.read_control_copy(file)
                 for path in self._find_disks().values()
                 for file in path.glob("disk-*/control-copy")
             ]

@@ -9,7 +9,9 @@ from pathlib import Path
 
 from blockstore.config import DISK_KEY_FILE_VARIABLE
 from blockstore.daemon.local_cluster import LocalCluster, LocalNode
+from blockstore.daemon.setup.master_key import MasterKeySource
 from blockstore.ids import MiB
+from blockstore.runtime.data_key import DataKey, read_sealed_slots
 from chaos.cluster import ChaosCluster
 from chaos.disks import LoopDisk
 from chaos.endurance import launcher
@@ -58,6 +60,14 @@ class ModestCluster(ChaosCluster):
 
     def read_wall_clock(self) -> float:
         return super().read_wall_clock() + 86_400 * self._calendar.read_bytes()[0]
+
+    def read_control_copy(self, file: Path) -> bytes:
+        """Return a disk's copy of the control plane state as plaintext."""
+        content = file.read_bytes()
+        if not self._profile.is_encrypted:
+            return content
+        key = DataKey.unwrap(read_sealed_slots(content), [MasterKeySource(str(self._key_file)).read()])
+        return DataKey.unseal(key, content, str(file))
 
     def add_node(self, host: int, replaced: LocalNode | None = None) -> None:
         """Create and start the node of an unused host, optionally in the place of a dead node."""
