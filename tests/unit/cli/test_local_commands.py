@@ -263,6 +263,8 @@ class FakeDevCluster:
             SimpleNamespace(node=n, running=n != 2, log=f"/c/{n}/log", log_tail=lambda: "No space.")
             for n in (1, 2, 3)
         ]
+        for number, item in enumerate(self.nodes):
+            item.address, item.directory = f"127.0.0.1:{7440 + 2 * number}", Path(f"/c/{number}")
         self.is_stopped = False
 
     def describe(self) -> dict[str, str]:
@@ -330,12 +332,11 @@ def test_dev_restarts_existing_cluster_unchanged(
 ) -> None:
     calls: list[Any] = []
     cluster: Any = FakeDevCluster()
-    cluster.security, cluster.spawn, cluster.wait_ready = "tls", recorded(calls), lambda: None
-    for number, item in enumerate(cluster.nodes):
-        item.address, item.directory = f"127.0.0.1:{7440 + 2 * number}", Path(f"/c/{number}")
+    cluster.security, cluster.spawn = "tls", lambda: calls.append("spawn")
+    cluster.wait_ready = lambda: calls.append("wait")
     monkeypatch.setattr(dev.LocalCluster, "exists", lambda directory: directory == Path("/c"))
     monkeypatch.setattr(dev.LocalCluster, "open", lambda directory: cluster)
-    monkeypatch.setattr(dev, "_drop_removed_nodes", lambda cluster: None)
+    monkeypatch.setattr(dev, "_drop_removed_nodes", lambda cluster: calls.append("drop"))
     monkeypatch.setattr(dev, "wait_until_settled", lambda cluster: None)
     monkeypatch.setattr(dev.signal, "signal", lambda *_: None)
     monkeypatch.setattr(dev.time, "sleep", ResultSequence(KeyboardInterrupt()))
@@ -345,10 +346,34 @@ def test_dev_restarts_existing_cluster_unchanged(
         assert re.match(refused, say.err)
         return
     assert re.match(r".*3 nodes .*/c\b", printed)
-    assert len(calls) == 1
+    assert calls == ["spawn", "drop", "wait"]  # A removed node is never ready.
     cluster.spawn = ResultSequence(AddressInUse("127.0.0.1:7440"))
     say("dev --dir /c", code=69)
     assert "export BLOCKSTORE=tcp://127.0.0.1:7440" in say.err
+
+
+@pytest.mark.parametrize(("running", "seconds"), [(True, 50), (False, 0)], ids=["no leader", "exited"])
+def test_dev_restart_reports_the_node_that_is_not_ready(say, monkeypatch, running, seconds):
+    cluster: Any = FakeDevCluster()
+    cluster.security, cluster.spawn = "tls", lambda: None
+    cluster.wait_ready = ResultSequence(Unavailable("Node 2 is not ready."))
+    cluster.nodes[1].running = running
+    clock = SimpleNamespace(now=0)
+
+    def connect(*_, **__):
+        clock.now += 1
+        raise Unavailable("No leader.")
+
+    monkeypatch.setattr(dev.LocalCluster, "exists", lambda directory: True)
+    monkeypatch.setattr(dev.LocalCluster, "open", lambda directory: cluster)
+    monkeypatch.setattr(dev.blockstore, "connect", connect)
+    monkeypatch.setattr(dev, "time", SimpleNamespace(monotonic=lambda: clock.now, sleep=lambda _: None))
+    monkeypatch.setattr(dev.signal, "signal", lambda *_: None)
+
+    say("dev --dir /c", code=75)
+
+    assert "Node 2 is not ready." in say.err
+    assert (clock.now, len(cluster.nodes), cluster.is_stopped) == (seconds, 3, True)
 
 
 # --- general behavior
