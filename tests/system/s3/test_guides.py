@@ -63,8 +63,8 @@ def test_web_ui_guide(tmp_path: Path) -> None:
         home.snapshot("monday")
     cells = re.findall(r"^\| (`/.*?) \|", (ROOT / "docs/guides/web-ui.md").read_text(), re.MULTILINE)
     paths = [path.replace("=ID", f"={version}") for path in re.findall("`(.*?)`", " ".join(cells))]
-    paths.append("/b/photos/2026/beach.jpg?open")
     assert paths
+    paths.append("/b/photos/2026/beach.jpg?open")
     requests = [f"curl -fsS -u anna:{SECRET} -o response 'http://127.0.0.1:9001{path}'\n" for path in paths]
     requests.sort(key=lambda request: "?open" in request)  # The last response is checked below.
 
