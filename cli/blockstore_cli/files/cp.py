@@ -146,11 +146,12 @@ def cp(
             partial(plan_sync, direction, connect, ProgressLine, by_checksum=checksum, delete=delete)
         )
         _check_skipped(plan, skip)
+        if plan.extraneous:
+            refuse_own_folder(sources, target, lambda name: not force and name in plan.vanishing)
         if dry_run:
             _print_plan(direction, plan, undo)
         else:
             if plan.extraneous:
-                refuse_own_folder(sources, target, lambda name: not force and name in plan.vanishing)
                 names = [direction.target_name(entry.name) for entry in plan.extraneous]
                 undo.confirm(format_deletion_prompt(names), yes, bucket)
             _execute(direction, connect, plan, undo)

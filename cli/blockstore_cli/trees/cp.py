@@ -181,12 +181,14 @@ def cp(
                 refuse_copy_into_itself(store, steps)
             plan = CopyPlan(steps)
         report_spared(plan.spared)
+        if plan.extraneous:
+            refuse_own_folder(sources, target, lambda name: not force and plan.deletes_folder(name))
         if dry_run:
             _print_plan(plan, record_skipped)
             report_skipped(skipped)
+            exit_if_skipped(skipped, skip=skip)
             return
         if plan.extraneous:
-            refuse_own_folder(sources, target, lambda name: not force and plan.deletes_folder(name))
             undo.confirm(format_deletion_prompt(plan.extraneous), yes, volume)
         with _advise_on_existing(target, mode):
             copied = (copy or plan.execute)(progress.advance, record_skipped)

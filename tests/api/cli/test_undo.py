@@ -320,13 +320,19 @@ def test_short_lived_process_frees_space(store, command, tmp_path, lines):
 @pytest.mark.parametrize(("words", "top"), [("cp -r", "b:d"), ("fs cp", "t:/d")])
 def test_delete_spares_the_folder_that_is_named_like_the_source(store, command, words, top):
     before = describe(store)
-    for source in ("old/sub", "old/sub/"):
+    for source, option in ("old/sub", "--yes"), ("old/sub/", "--yes"), ("old/sub", "--dry-run"):
         assert mentions(
-            command(*words.split(), "--delete", "--yes", source, top, code=64).err, "sub", "--force"
+            command(*words.split(), "--delete", option, source, top, code=64).err, "sub", "--force"
         )
     assert describe(store) == before
     command(*words.split(), "--delete", "--yes", "--force", "old/sub", top)
     assert not any("sub/" in name for name in describe(store) if name.startswith("d/") == (top == "b:d"))
+
+
+@pytest.mark.parametrize(("words", "top"), [("cp -r", "b:fresh"), ("fs cp", "t:/fresh")])
+def test_dry_run_fails_like_the_copy_if_a_source_is_missing(store, command, words, top):
+    for option in ("--dry-run", "--yes"):
+        assert "missing" in command(*words.split(), "--delete", option, "missing", "old", top, code=64).err
 
 
 def test_block_write_asks_only_at_a_terminal_and_over_data(store, command, monkeypatch):
