@@ -61,8 +61,9 @@ def verify_files(
 ) -> dict[str, str]:
     """Return the missing and damaged files, each with a description of the problem.
 
-    Without `read_data`, only existence and size are checked. With it, the content is checked too, including
-    that of unreferenced files. `share` is (index, count) and restricts reading to that share of the files.
+    Existence and size are always checked, and so is the content of needed packs with recorded damage. With
+    `read_data`, all content is checked, including that of unreferenced files. `share` is (index, count) and
+    restricts that to a share of the files.
     """
     problems: dict[str, str] = {}
     versions = list(repository.versions("", problems, reread=True))
@@ -80,12 +81,17 @@ def verify_files(
             problems[name] = "it is missing"
         elif stored.size != size:
             problems[name] = f"it has {stored.size:,} bytes instead of {size:,}"
-    if not read_data:
-        on_progress(len(needed), 0)
-        return problems
-    chosen = [file for file in existing.values() if _share_of(file, share[1]) == share[0]]
+    suspects = needed.keys() & repository.damaged_packs()
+    chosen = [
+        file
+        for name, file in existing.items()
+        if name in suspects or (read_data and _share_of(file, share[1]) == share[0])
+    ]
     for name, reason in _check_digests(repository, chosen, on_progress).items():
         problems.setdefault(name, reason)
+    if not read_data:
+        on_progress(len(needed) - len(chosen), 0)
+        return problems
     for stored in repository.files.list("prints"):
         try:
             repository.read_fingerprints(stored.name)

@@ -1,13 +1,14 @@
 """Reading values from packs, and reassembling block devices from their overlapping values.
 
 Adjacent frames are fetched in one request and decoded by several threads. Each value is verified against the
-checksum that it was written with.
+checksum that it was written with. A damaged pack is recorded, so that the next run stores its data again.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from typing import NamedTuple
 
 from blockstore.backup.storage.listing import ListingItem, PackLocation, merge_listings
@@ -171,6 +172,9 @@ def _read_span(
             bodies.append(seal.open(offset, content[offset - start : offset - start + stored], path))
         except BlockStoreError as error:
             bodies.append(error)
+    if any(isinstance(body, Corrupt) for body in bodies):
+        with suppress(BlockStoreError):  # A restore needs no write access.
+            repository.record_damaged(pack.digest)
     return bodies
 
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import random
+from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -11,6 +13,7 @@ from blockstore.backup.prune import prune
 from blockstore.backup.verify import schedule_repair, verify_files
 from blockstore.backup.writing.run import BackupRun
 from blockstore.codec.checksum import crc32c
+from blockstore.errors import Corrupt, PermissionDenied
 from blockstore.ids import MiB
 from tests.support.backup.fixtures import SECRET, BackupHarness, damage
 from tests.support.command_line import CommandRunner, command
@@ -48,6 +51,35 @@ def test_damage_found_by_deduplication_is_repaired_by_the_next_run(harness: Back
     harness.back_up()
     harness.back_up()
     assert harness.content() == {"a": value, "copy": value}
+
+
+def test_damage_found_by_a_restore_is_repaired_by_the_next_run(harness):
+    value, pack = back_up_one_pack(harness)
+    damage(pack)
+    with pytest.raises(Corrupt):
+        harness.content()
+    harness.back_up()
+    assert harness.content() == {"a": value}
+
+
+def test_restore_reports_the_damage_if_it_cannot_record_it(harness, monkeypatch):
+    _, pack = back_up_one_pack(harness)
+    damage(pack)
+    monkeypatch.setattr(type(harness.repository.files), "create", Mock(side_effect=PermissionDenied("No.")))
+    with pytest.raises(Corrupt):
+        harness.content()
+
+
+def test_quick_verify_reports_recorded_damage_until_the_pack_is_intact(harness):
+    _, pack = back_up_one_pack(harness)
+    intact = pack.read_bytes()
+    damage(pack)
+    verify_quickly = partial(verify_files, harness.repository, read_data=False, on_progress=lambda *_: None)
+    assert verify_quickly() == {}
+    verify(harness)
+    assert list(verify_quickly()) == [str(pack.relative_to(harness.directory))]
+    pack.write_bytes(intact)
+    assert verify_quickly() == {}
 
 
 def test_truncated_pack_is_replaced_without_verify(harness: BackupHarness) -> None:
