@@ -223,12 +223,20 @@ class CredentialMethods(StoreBase):
         """
         return list((await self._control(ListFetchedKeys(name), timeout)).names)
 
+    async def issued_certificates(self, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> list[str]:
+        """List the valid certificates whose private keys the holder of the certificate `name` has generated.
+
+        Revoking a certificate does not invalidate those that it created or rotated, so rotate or revoke them
+        afterwards. Join credentials are not listed, nor is anything that a release before 0.7.0 issued.
+        """
+        return list((await self._control(ListFetchedKeys(name), timeout)).certificates)
+
     async def revoke_credential(self, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
         """Revoke a credential or an access key.
 
         A revoked credential is rejected immediately, and its connections are closed. Gateways reject a
         revoked access key within a minute, or within 15 minutes if they cannot reach the control plane.
-        The keys in `fetched_access_keys` stay valid, and so does a node that has joined with the credential.
+        Its `fetched_access_keys` and `issued_certificates` stay valid, as does a node that joined with it.
 
         Raises:
             NotFound: No credential or access key has this name.

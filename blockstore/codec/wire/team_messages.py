@@ -42,10 +42,11 @@ class ReviewScope(Request[ScopeReport], frozen=True, tag=302):
 
 class FetchedKeys(WireStruct, frozen=True, tag=305):
     names: tuple[str, ...]
+    certificates: tuple[str, ...] = ()
 
 
 class ListFetchedKeys(Request[FetchedKeys], frozen=True, tag=304):
-    """A request for the access keys that still accept a secret which this certificate has fetched."""
+    """A request for the credentials that still accept a secret which this certificate knows."""
 
     name: str
 

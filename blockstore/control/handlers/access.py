@@ -16,7 +16,6 @@ from blockstore.codec.messages import (
     CreateScopedCredential,
     FetchAccessKey,
     FetchAdmission,
-    FetchedKeys,
     ListFetchedKeys,
     Ok,
     ReviewScope,
@@ -57,6 +56,7 @@ async def create_credential(context: CallContext, call: IncomingCall, message: C
             request=message.request,
             scope=scope,
             terms=_build_terms(context, lifetime, is_gateway=is_gateway),
+            caller=call.peer,
         )
 
     def build() -> Transaction:
@@ -153,7 +153,7 @@ async def fetch_access_key(context: CallContext, call: IncomingCall, message: Fe
 async def list_fetched_keys(context: CallContext, call: IncomingCall, message: ListFetchedKeys) -> Response:
     """Respond with the access keys that accept a secret which a certificate has fetched."""
     await context.replica.catch_up(call.deadline)
-    return FetchedKeys(fetched_secrets.list_keys(context.replica.views, message.name)), ()
+    return fetched_secrets.list_keys(context.replica.views, message.name), ()
 
 
 async def revoke_credential(context: CallContext, call: IncomingCall, message: RevokeCredential) -> Response:

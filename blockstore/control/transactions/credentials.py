@@ -79,6 +79,7 @@ def create_credential(
     request: RequestId,
     scope: Scope | None = None,
     terms: TermsRecord = DEFAULT_TERMS,
+    caller: Peer | None = None,
 ) -> Transaction:
     """Build a transaction that registers a client certificate."""
     check_name(name)
@@ -95,7 +96,7 @@ def create_credential(
         record = ScopedCredentialRecord(name, role, fingerprint, scope=scope)
     if terms.secrets and role != "admin":
         credential_terms.check_gateway(record)
-    return _register(views, record, terms).finish(request)
+    return _register(views, record, terms, caller).finish(request)
 
 
 def set_scope(views: Views, message: SetScope) -> Transaction | None:
@@ -209,9 +210,7 @@ def create_access_key(
             message.secret,
             views.cluster().grant_key or spare_grant_key,
         )
-    draft = _register(views, record, terms)
-    if caller is not None:
-        fetched_secrets.record_issue(draft, views, record, caller)
+    draft = _register(views, record, terms, caller)
     if not views.cluster().grant_key:
         draft.put(CLUSTER, replace(views.cluster(), grant_key=spare_grant_key))
     return draft.finish(message.request)
@@ -279,8 +278,7 @@ def _revoke(views: Views, record: CredentialRecord) -> TransactionBuilder:
             )
         for admin in other_admins:  # two admins that revoke each other concurrently must not both succeed
             draft.rely_on(credential_key(admin.name))
-    if is_access_key(record.fingerprint):
-        fetched_secrets.forget_key(draft, views, name)
+    fetched_secrets.forget_key(draft, views, name)
     draft.put(credential_key(name), key_options.without_ended_secrets(replace(record, revoked=True)))
     return draft
 
@@ -341,7 +339,9 @@ def _check_role(role: str) -> None:
         raise InvalidRequest(f"{role!r} is not a valid role. Use {', '.join(ROLES)}, {MIRROR} or {JOIN}.")
 
 
-def _register(views: Views, record: CredentialRecord, terms: TermsRecord) -> TransactionBuilder:
+def _register(
+    views: Views, record: CredentialRecord, terms: TermsRecord, caller: Peer | None = None
+) -> TransactionBuilder:
     """Start a transaction that adds a credential, unless its name or fingerprint is taken."""
     name, fingerprint = record.name, record.fingerprint
     existing = views.credential(name)
@@ -351,6 +351,8 @@ def _register(views: Views, record: CredentialRecord, terms: TermsRecord) -> Tra
     draft = TransactionBuilder(views)
     draft.put(credential_key(name), record)
     credential_terms.put_new_terms(draft, views, name, terms)
+    if caller is not None:
+        fetched_secrets.record_issue(draft, views, record, caller)
     return draft
 
 

@@ -3,6 +3,7 @@
 A secret outlives the certificate that fetched it, so revoking the certificate must name the keys to rotate.
 The first fetch of each secret by each certificate is committed before the secret is sent. Repetitions, such
 as a gateway's every minute, change nothing. The records are separate from the audit trail, which forgets.
+Whoever creates or rotates a credential also knows its secret, or its private key, and gets the same record.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from itertools import islice
 
 from blockstore.codec.access_key import is_access_key
 from blockstore.codec.files.control_record import CredentialRecord, FetchedSecretRecord, Transaction
+from blockstore.codec.messages import FetchedKeys
 from blockstore.control.state.audit_trail import credential_of
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import Views, credential_key, fetched_secret_key, terms_key
@@ -52,23 +54,22 @@ def record_fetch(views: Views, name: str, caller: Peer, request: RequestId) -> T
 
 
 def record_issue(draft: TransactionBuilder, views: Views, key: CredentialRecord, caller: Peer) -> None:
-    """Record that the caller knows the secret of an access key that it is creating or rotating."""
-    if is_access_key(key.fingerprint) and credential_of(views, caller):
+    """Record that the caller knows the secret of another credential that it is creating or rotating."""
+    if key.name != caller.name and credential_of(views, caller):
         draft.put(fetched_secret_key(key.name, caller.name), FetchedSecretRecord(key.fingerprint))
 
 
 def forget_key(draft: TransactionBuilder, views: Views, name: str) -> None:
-    """Delete the records of an access key that is being revoked."""
+    """Delete the records of a credential that is being revoked."""
     for key, _ in islice(views.state.prefixed(fetched_secret_key(name, "")), FORGOTTEN_MAX):
         draft.delete(key)
 
 
-def list_keys(views: Views, credential: str) -> tuple[str, ...]:
-    """Return the access keys that still accept a secret which the certificate has fetched or issued."""
-    names = []
+def list_keys(views: Views, credential: str) -> FetchedKeys:
+    """Return the credentials that still accept a secret which the certificate has fetched or issued."""
+    keys, certificates = list[str](), list[str]()
     for key in views.credentials():
-        is_valid = is_access_key(key.fingerprint) and not key.revoked
-        fetched = views.fetched_secret(key.name, credential) if is_valid else None
+        fetched = None if key.revoked else views.fetched_secret(key.name, credential)
         if fetched is not None and fetched.fingerprint in (key.fingerprint, *dict(key.overlaps)):
-            names.append(key.name)
-    return tuple(names)
+            (keys if is_access_key(key.fingerprint) else certificates).append(key.name)
+    return FetchedKeys(tuple(keys), tuple(certificates))

@@ -285,22 +285,27 @@ def revoke(name: str, yes: bool) -> None:
     """Revoke a credential or an access key.
 
     Open connections that use the credential are closed. Gateways reject a revoked access key within a minute.
-    If the holder keeps access through an access key or a joined node, the command exits with 65.
+    If the holder keeps access through another credential or a joined node, the command exits with 65.
     """
     with settings().open() as store:
         confirm(f"Clients that use credential {name!r} will lose access. Revoke it", yes)
-        keys, nodes = store.fetched_access_keys(name), []
+        keys, certificates, nodes = store.fetched_access_keys(name), store.issued_certificates(name), []
         store.revoke_credential(name)
         with suppress(blockstore.PermissionDenied):  # The command has revoked its own credential.
-            keys, nodes = store.fetched_access_keys(name), _fetch_joined_nodes(store, name)
+            keys, certificates = store.fetched_access_keys(name), store.issued_certificates(name)
+            nodes = _fetch_joined_nodes(store, name)
     lines = [f"Revoked credential {name}.", *_advise_rotation(keys)]
+    if certificates:
+        lines += ["It issued these certificates, which still work. Revoke them, or rotate those you need:"]
+        lines += [f"  blockstore credential rotate {shlex.quote(each)} --overlap 0" for each in certificates]
     if nodes:
         lines += [
             "Its file may hold the keys of these nodes, which still work. If it has leaked, remove them:"
         ]
         lines += [f"  blockstore node remove {node}" for node in nodes]
-    print_result({"revoked": name, "fetched_access_keys": keys, "nodes": nodes}, "\n".join(lines))
-    if keys or nodes:
+    remaining = {"fetched_access_keys": keys, "issued_certificates": certificates, "nodes": nodes}
+    print_result({"revoked": name, **remaining}, "\n".join(lines))
+    if any(remaining.values()):
         click.get_current_context().exit(blockstore.PreconditionFailed.exit_code)
 
 

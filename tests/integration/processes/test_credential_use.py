@@ -138,6 +138,21 @@ def test_revoke_fails_while_issued_secrets_work(configured, admin, command, tmp_
     command(*revoke)
 
 
+def test_revoke_fails_while_issued_certificates_work(configured, admin, command, tmp_path):  # noqa: F811
+    leaver = "--credentials", certify(configured, tmp_path, "leaver", role="admin")
+    for name in ("renewed", "unrelated"):
+        command("credential", "create", name, "--role", "read", "--out", tmp_path / f"{name}.pem")
+    command("credential", "create", "spare", "--role", "admin", "--out", tmp_path / "spare.pem", *leaver)
+    command("credential", "rotate", "renewed", "--overlap", "1d", "--out", tmp_path / "2.pem", *leaver)
+    revoke = "credential", "revoke", "leaver", "--yes"
+    result = command(*revoke, "--json", code=65).json()
+    assert (result["issued_certificates"], result["fetched_access_keys"]) == (["renewed", "spare"], [])
+    command("credential", "revoke", "spare", "--yes")
+    advice = command(*revoke, code=65).out.splitlines()[-1]
+    command(*advice.split()[1:], "--yes", "--out", tmp_path / "3.pem")
+    command(*revoke)
+
+
 def test_prefix_must_end_with_a_slash_or_a_star(configured, admin, command):  # noqa: F811
     create = "credential", "create", "user-7", "--role", "read", "--s3", "--bucket"
     command(*create, "photos/users/7", code=64)

@@ -199,13 +199,16 @@ def test_credential_create_reports_key_file(say: ScriptedCommands, options: str,
 
 
 def test_credential_revoke_requires_confirmation(say: ScriptedCommands) -> None:
-    store = ScriptedStore(fetched_access_keys=ResultSequence(["app"]), credentials=list)
+    store = ScriptedStore(
+        fetched_access_keys=ResultSequence(["app"]), issued_certificates=lambda _: [], credentials=list
+    )
     say.to(store)
     say("credential revoke trainer", code=64)
     assert store.asked == []
     assert say.json("credential revoke trainer --yes", code=65) == {
         "revoked": "trainer",
         "fetched_access_keys": ["app"],
+        "issued_certificates": [],
         "nodes": [],
     }
     assert [call for call in store.asked if call[0] == "revoke_credential"] == [
@@ -218,7 +221,8 @@ def test_revoke_fails_while_the_joined_node_is_a_member(say: ScriptedCommands, j
     views = [CredentialView("new", "join", "", True, node=joined)]
     machines = {1: "", 2: "a", 3: "a", 4: "", 5: "b"}
     nodes = [SimpleNamespace(node=node, machine=machine) for node, machine in machines.items()]
-    say.to(ScriptedStore(fetched_access_keys=lambda _: [], credentials=lambda: views, nodes=lambda: nodes))
+    no_secrets = dict.fromkeys(("fetched_access_keys", "issued_certificates"), lambda _: [])
+    say.to(ScriptedStore(**no_secrets, credentials=lambda: views, nodes=lambda: nodes))
     assert say.json("credential revoke new --yes", code=65 if named else 0)["nodes"] == named
 
 

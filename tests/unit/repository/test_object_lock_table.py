@@ -20,7 +20,8 @@ READ_ONLY = {
     "Store": "access_key archives audit_trail backup_schedules block_devices bucket buckets check_disk "
     "check_machine_stop check_mirrors close credentials delete_logging durability events explain file_trees "
     "migrations mirrored_sites mirrors nodes past_events peers plan_disk_removal plan_node role schedules "
-    "fetched_access_keys limits retained_space status vitals why_silent webhook_deliveries webhooks",
+    "fetched_access_keys issued_certificates limits retained_space status vitals why_silent "
+    "webhook_deliveries webhooks",
     "": "cat completion df doctor du find get log ls stat",
     "archive": "list",
     "bucket": "list show",
