@@ -37,7 +37,7 @@ def list_changes(output):
 @pytest.mark.parametrize("names", [["a"], ["a/x", "a/y"]])
 def test_dry_run_skips_a_file_that_meets_a_directory(command, tree, source, target, names):
     arguments = "fs", "cp", "--replace", "--json", *(source + name for name in names), f"{target}b"
-    planned = command(*arguments, "--dry-run")
+    planned = command(*arguments, "--dry-run", code=64)
     assert list_changes(planned) == {"y": "added"}
     assert "b/x: Is a directory" in planned.err
     assert command(*arguments, code=64).json()["names"] == planned.lines()[-1]["names"] == 1
