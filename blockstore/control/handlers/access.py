@@ -151,7 +151,7 @@ async def fetch_access_key(context: CallContext, call: IncomingCall, message: Fe
 
 
 async def list_fetched_keys(context: CallContext, call: IncomingCall, message: ListFetchedKeys) -> Response:
-    """Respond with the access keys that accept a secret which a certificate has fetched."""
+    """Respond with the credentials that accept a secret which a certificate has fetched or issued."""
     await context.replica.catch_up(call.deadline)
     return fetched_secrets.list_keys(context.replica.views, message.name), ()
 
