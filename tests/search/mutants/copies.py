@@ -63,6 +63,6 @@ def _copy(root: Path, copy: Path) -> Path:
             shutil.copy2(path, copy / path.name)
         elif path.name in COPIED:
             shutil.copytree(path, copy / path.name)
-        elif path.name == ".git":  # some killers run earlier releases from the history
+        elif path.name in (".git", ".venv-released"):  # some killers run earlier releases from the history
             (copy / path.name).symlink_to(path)
     return copy
