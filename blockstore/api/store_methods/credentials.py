@@ -227,7 +227,8 @@ class CredentialMethods(StoreBase):
         """List the valid certificates whose private keys the holder of the certificate `name` has generated.
 
         Revoking a certificate does not invalidate those that it created or rotated, so rotate or revoke them
-        afterwards. Join credentials are not listed, nor is anything that a release before 0.7.0 issued.
+        afterwards. This list and `fetched_access_keys` include what those certificates obtained in turn. Join
+        credentials are not listed, nor is anything that a release before 0.7.0 issued.
         """
         return list((await self._control(ListFetchedKeys(name), timeout)).certificates)
 

@@ -212,6 +212,7 @@ class FetchedSecretRecord(_Record, frozen=True, tag=82):
     """Key `fetched/<access key>/<credential>`: the certificate has fetched a secret. Written from level 8."""
 
     fingerprint: str  # The access key's fingerprint at that time, which identifies the secret.
+    via: str = ""  # See `transactions/fetched_secrets.py`. Nodes below level 9 ignore it, and list the key.
 
 
 class TermsRecord(_Record, frozen=True, tag=91):

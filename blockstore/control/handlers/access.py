@@ -153,7 +153,7 @@ async def fetch_access_key(context: CallContext, call: IncomingCall, message: Fe
 async def list_fetched_keys(context: CallContext, call: IncomingCall, message: ListFetchedKeys) -> Response:
     """Respond with the credentials that accept a secret which a certificate has fetched or issued."""
     await context.replica.catch_up(call.deadline)
-    return fetched_secrets.list_keys(context.replica.views, message.name), ()
+    return fetched_secrets.list_keys(context.replica.views, message.name, call.peer), ()
 
 
 async def revoke_credential(context: CallContext, call: IncomingCall, message: RevokeCredential) -> Response:

@@ -74,7 +74,7 @@ def rotate_credential(
     rotated = _rotated_record(record, message, tuple(previous), views.cluster().grant_key)
     draft = TransactionBuilder(views)
     draft.put(credential_key(name), rotated)
-    fetched_secrets.record_issue(draft, views, rotated, caller)
+    fetched_secrets.record_holders(draft, views, rotated, caller)
     if renewed is not None:
         credential_terms.put_terms(draft, views, name, renewed)
     return draft.finish(message.request)

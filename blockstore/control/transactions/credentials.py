@@ -352,7 +352,7 @@ def _register(
     draft.put(credential_key(name), record)
     credential_terms.put_new_terms(draft, views, name, terms)
     if caller is not None:
-        fetched_secrets.record_issue(draft, views, record, caller)
+        fetched_secrets.record_holders(draft, views, record, caller)
     return draft
 
 

@@ -153,6 +153,22 @@ def test_revoke_fails_while_issued_certificates_work(configured, admin, command,
     command(*revoke)
 
 
+def test_revoke_follows_certificates_that_rotate_themselves(configured, command, tmp_path):  # noqa: F811
+    founder = "--credentials", certify(configured, tmp_path, "founder", role="admin")
+    first, second = tmp_path / "first.pem", tmp_path / "second.pem"
+    command("credential", "create", "heir", "--role", "admin", "--out", first, *founder)
+    command(
+        "credential", "rotate", "heir", "--overlap", "0", "--yes", "--out", second, "--credentials", first
+    )
+    with connect(configured, second) as heir:
+        heir.create_access_key("hidden", "edit")
+        wait_until(lambda: not heir.issued_certificates("founder"), "the overlap to end")
+    revoke = "credential", "revoke", "founder", "--yes", "--json"
+    command(*revoke, "--credentials", second)
+    result = command(*revoke, code=65).json()
+    assert (result["issued_certificates"], result["fetched_access_keys"]) == (["heir"], ["hidden"])
+
+
 def test_prefix_must_end_with_a_slash_or_a_star(configured, admin, command):  # noqa: F811
     create = "credential", "create", "user-7", "--role", "read", "--s3", "--bucket"
     command(*create, "photos/users/7", code=64)

@@ -287,7 +287,7 @@ def test_fetch_is_recorded_once_and_listed_while_its_secret_works():
     cluster.rotate("rotated", f"s3:{fingerprint(200)}", 0)
     cluster.rotate("overlapping", f"s3:{fingerprint(201)}", 60)
     cluster.revoke("revoked")
-    assert fetched_secrets.list_keys(views, "gateway").names == ("kept", "overlapping")
+    assert fetched_secrets.list_keys(views, "gateway", ADMIN).names == ("kept", "overlapping")
     assert views.fetched_secret("revoked", "gateway") is None
     racing = fetched_secrets.record_fetch(views, "rotated", peer, cluster.requests.next())
     cluster.revoke("gateway")
