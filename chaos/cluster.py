@@ -33,6 +33,8 @@ class ChaosCluster:
         self._stack = ExitStack()
         self.lab: NamespaceNetwork | None = None
         self.disks: dict[NodeId, LoopDisk] = {}
+        self.master_keys: list[bytes] = []
+        """The keys that open the disks, if they are encrypted."""
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:

@@ -103,7 +103,7 @@ class FaultInjector:
         """Return the nodes on which a fault has its intended effect."""
         nodes = self._site.nodes
         if fault.kind == "damage":
-            return [node for node in nodes if read_open_journals(_disk_of(node))]
+            return [node for node in nodes if read_open_journals(_disk_of(node), self._site.master_keys)]
         if fault.kind in WITH_WAITING_READS:
             owners = await self._waiting_reads.fetch_owners()
             return [node for node in nodes if node.node in owners]
@@ -217,10 +217,10 @@ class FaultInjector:
 
     async def _damage(self, node: LocalNode, fault: Fault) -> None:
         """Crash all nodes, damage the open fragments on one disk, and start the nodes in two waves."""
-        nodes, disk, rng = self._site.nodes, _disk_of(node), self._rng
+        nodes, disk, rng, keys = self._site.nodes, _disk_of(node), self._rng, self._site.master_keys
         damage, copies = DAMAGES[fault.detail % len(DAMAGES)], self._site.cluster.directory / "older-copies"
         if damage == "older":
-            fragments = [fragment for fragment in read_fragments(disk) if fragment.is_open]
+            fragments = [fragment for fragment in read_fragments(disk, keys) if fragment.is_open]
             await trio.to_thread.run_sync(copy_fragments, fragments, copies)
             await trio.sleep(COPY_AGE_SECONDS)
         if self._site.disks and rng.random() < 0.5:
@@ -231,7 +231,7 @@ class FaultInjector:
             for other in nodes:
                 await self._kill(other)
         first_wave = self._choose_first_wave(node)
-        for fragment in read_fragments(disk):
+        for fragment in read_fragments(disk, keys):
             if fragment.is_open and (fragment.is_journal or rng.random() < 0.5):
                 await trio.to_thread.run_sync(damage_fragment, fragment, damage, rng, copies)
                 self.n_damaged_files += 1
@@ -248,9 +248,9 @@ class FaultInjector:
 
     def _choose_first_wave(self, damaged: LocalNode) -> list[LocalNode]:
         """Return all nodes except the intact members of a damaged journal chunk, or else random nodes."""
-        nodes, rng = self._site.nodes, self._rng
+        nodes, rng, keys = self._site.nodes, self._rng, self._site.master_keys
         chunks = {
-            node.node: {fragment.header.chunk for fragment in read_open_journals(_disk_of(node))}
+            node.node: {fragment.header.chunk for fragment in read_open_journals(_disk_of(node), keys)}
             for node in nodes
         }
         if chunks[damaged.node] and rng.random() < DAMAGED_FIRST:

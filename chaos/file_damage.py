@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import random
 import shutil
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -30,6 +31,7 @@ from blockstore.codec.files.fragment_file import (
 )
 from blockstore.errors import Corrupt
 from blockstore.ids import DiskId
+from blockstore.runtime.data_key import DataKey
 from chaos.bit_rot import data_extents, flip_bit, fragment_files
 
 Damage = Literal["zeroed", "older", "truncated", "flipped", "missing"]
@@ -54,29 +56,39 @@ class FragmentFile:
         with self.path.open("rb") as file:
             file.seek(LOG_START)
             log = file.read(DATA_START - LOG_START)
-        return decode_records(log, record_seed(header.chunk, header.slot, header.tenancy), header.tenancy)
+        seed = record_seed(header.chunk, header.slot, header.tenancy, header.salt)
+        return decode_records(log, seed, header.tenancy)
+
+
+def _read_superblock(disk: Path) -> superblock.Superblock:
+    return superblock.decode_superblock((disk / superblock.NAME).read_bytes(), str(disk))
 
 
 def read_disk_id(disk: Path) -> DiskId:
-    return superblock.decode_superblock((disk / superblock.NAME).read_bytes(), str(disk)).disk
+    return _read_superblock(disk).disk
 
 
-def read_fragments(disk: Path) -> list[FragmentFile]:
+def read_fragments(disk: Path, master_keys: Sequence[bytes] = ()) -> list[FragmentFile]:
     """Return the fragments on a disk. Its node may be running."""
-    disk_id, fragments = read_disk_id(disk), list[FragmentFile]()
+    block, fragments = _read_superblock(disk), list[FragmentFile]()
+    key = DataKey.unwrap(block.key_slots, master_keys)
+    if block.key_slots and key is None:
+        raise ValueError(f"{disk} is encrypted, and none of the master keys opens it.")
     for path in fragment_files(disk):
         with suppress(FileNotFoundError), path.open("rb") as file:
-            header = decode_header(file.read(HEADER_BYTES), disk_id, int(path.name))
+            header = decode_header(file.read(HEADER_BYTES), block.disk, int(path.name))
             if header is not None and header.state is not SlotState.FREE:
                 file.seek(DATA_START)
-                is_journal = _is_first_batch(file.read(journal_record.HEADER_BYTES), header)
-                fragments.append(FragmentFile(path, header, is_journal))
+                start = file.read(journal_record.HEADER_BYTES)
+                if key and header.salt:
+                    start = key.derive_cipher(header.salt).apply(0, start)
+                fragments.append(FragmentFile(path, header, _is_first_batch(start, header)))
     return fragments
 
 
-def read_open_journals(disk: Path) -> list[FragmentFile]:
+def read_open_journals(disk: Path, master_keys: Sequence[bytes] = ()) -> list[FragmentFile]:
     """Return the fragments of open journal chunks on a disk."""
-    return [fragment for fragment in read_fragments(disk) if fragment.is_open and fragment.is_journal]
+    return [file for file in read_fragments(disk, master_keys) if file.is_open and file.is_journal]
 
 
 def copy_file(source: Path, target: Path) -> None:

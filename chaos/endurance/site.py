@@ -66,7 +66,7 @@ class ModestCluster(ChaosCluster):
         content = file.read_bytes()
         if not self._profile.is_encrypted:
             return content
-        key = DataKey.unwrap(read_sealed_slots(content), [MasterKeySource(str(self._key_file)).read()])
+        key = DataKey.unwrap(read_sealed_slots(content), self.master_keys)
         return DataKey.unseal(key, content, str(file))
 
     def add_node(self, host: int, replaced: LocalNode | None = None) -> None:
@@ -92,6 +92,7 @@ class ModestCluster(ChaosCluster):
         self._calendar.write_bytes(bytes(1))
         if self._profile.is_encrypted:
             run_program(sys.executable, "-m", "blockstore_cli.main", "disk-key", "create", self._key_file)
+            self.master_keys.append(MasterKeySource(str(self._key_file)).read())
         self.lab = stack.enter_context(NamespaceNetwork(len(HOSTS)))
         names = self._directory / "hosts"
         names.write_text("127.0.0.1 localhost\n" + "".join(f"{address(n)} node-{n}.test\n" for n in HOSTS))

@@ -11,6 +11,7 @@ import pytest
 from blockstore.codec.files import fragment_file, journal_record, superblock
 from blockstore.codec.files.fragment_file import DATA_START, LOG_START, FragmentHeader, SlotState
 from blockstore.ids import ChunkId, DiskId, MiB, VolumeId
+from blockstore.runtime.data_key import DataKey
 from chaos.file_damage import (
     DAMAGES,
     Damage,
@@ -28,14 +29,20 @@ def chunk_of(slot: int) -> ChunkId:
     return ChunkId(VolumeId(1), 1, slot)
 
 
-def write_fragment(disk: Path, slot: int, appends: list[bytes], state: SlotState = SlotState.OPEN) -> Path:
+def write_fragment(disk, slot, appends, state=SlotState.OPEN, key=None):
     (disk / "fragments").mkdir(exist_ok=True)
-    (disk / superblock.NAME).write_bytes(superblock.encode_superblock(superblock.Superblock(DISK, "c")))
+    slots, salt = (key.slots, key.new_salt()) if key else (b"", b"")
+    block = superblock.Superblock(DISK, "c", key_slots=slots)
+    (disk / superblock.NAME).write_bytes(superblock.encode_superblock(block))
+    if key:
+        appends = [key.derive_cipher(salt).apply(0, b"".join(appends))]
     chunk, path = chunk_of(slot), disk / "fragments" / f"{slot:08d}"
-    seeds = fragment_file.piece_seed(chunk, 0), fragment_file.record_seed(chunk, slot, 1)
+    seeds = fragment_file.piece_seed(chunk, 0, salt), fragment_file.record_seed(chunk, slot, 1, salt)
     with path.open("wb") as file:
         file.truncate(fragment_file.file_bytes(MiB))
-        file.write(fragment_file.encode_header(FragmentHeader(state, 1, DISK, slot, 1, MiB, chunk)))
+        file.write(
+            fragment_file.encode_header(FragmentHeader(state, 1, DISK, slot, 1, MiB, chunk, salt=salt))
+        )
         offset, ends, crcs = 0, array("I"), array("I")
         for data in appends:
             file.write(
@@ -47,10 +54,20 @@ def write_fragment(disk: Path, slot: int, appends: list[bytes], state: SlotState
     return path
 
 
-def test_only_open_journals_are_selected(tmp_path: Path) -> None:
-    def batch(slot: int) -> list[bytes]:
-        return [journal_record.encode_header(journal_record.build_batch(0, []), chunk_of(slot), 0, 0)]
+def batch(slot: int) -> list[bytes]:
+    return [journal_record.encode_header(journal_record.build_batch(0, []), chunk_of(slot), 0, 0)]
 
+
+def test_encrypted_journal_is_selected_with_its_master_key(tmp_path):
+    masters = [bytes(32)]
+    write_fragment(tmp_path, 1, batch(1), key=DataKey.create(masters))
+    [journal] = read_open_journals(tmp_path, masters)
+    assert journal.read_records()
+    with pytest.raises(ValueError, match="encrypted"):
+        read_open_journals(tmp_path)
+
+
+def test_only_open_journals_are_selected(tmp_path: Path) -> None:
     journal = write_fragment(tmp_path, 1, batch(1))
     write_fragment(tmp_path, 2, batch(2), SlotState.SEALED)
     write_fragment(tmp_path, 3, [APPEND])
