@@ -195,7 +195,7 @@ class ResourceSampler:
         capacities = sorted(self._capacities.get(node.node, 0) for node in self._site.nodes)
         if len(capacities) < len(FIRST_HOSTS) or not all(capacities):
             return
-        stored = {name: await self._fetch_live_bytes(name) * find_overhead(name) for name in VOLUMES}
+        stored = {name: await self._sample_volume(name) * find_overhead(name) for name in VOLUMES}
         total = sum(stored.values()) or 1
         bucket_share = sum(size for name, size in stored.items() if VOLUMES[name][0] == "bucket") / total
         usable = sum(usable_bytes(capacity, bucket_share) for capacity in capacities[:-1])
@@ -206,7 +206,8 @@ class ResourceSampler:
         self.fill = total / usable
         self._report.record("fill of the usable share", self.fill)
 
-    async def _fetch_live_bytes(self, name: str) -> int:
+    async def _sample_volume(self, name: str) -> int:
+        """Record the volume's chunks, which explain the number of files, and return its live bytes."""
         match VOLUMES[name][0]:
             case "block":
                 facts = await (await self._store.block_device(name)).facts()
@@ -214,4 +215,5 @@ class ResourceSampler:
                 facts = await (await self._store.file_tree(name)).facts()
             case _:
                 facts = await (await self._store.bucket(name)).facts()
+        self._report.record(f"chunks: {name}", int(facts["chunks"]))
         return int(facts["live_bytes"]) + int(facts.get("kept_for_clones_bytes", 0))
