@@ -20,6 +20,7 @@ from tests.support.simulation.disk_changes import (
     run_disk_scenario,
     run_random_disk_changes,
 )
+from tests.support.simulator import world
 
 
 def journal_disks(client: DiskScenario) -> tuple[DiskId, ...]:
@@ -157,7 +158,9 @@ def test_returning_disk_learns_fences_and_deletions() -> None:
     run_disk_scenario(scenario)
 
 
-def test_start_without_a_disk_stops_open_fragments() -> None:
+def test_start_without_a_disk_stops_open_fragments(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(world, "create_key", lambda _: None)  # Encrypted fragments stop at every start.
+
     async def scenario(client: DiskScenario) -> None:
         cluster, disk = client.cluster, journal_disks(client)[0]
         victim = cluster.node_of(disk)
