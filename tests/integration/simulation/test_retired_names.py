@@ -129,6 +129,19 @@ def test_target_of_an_own_rename_is_expired(is_alone) -> None:
     with_kernels(work, 1, is_alone=is_alone)
 
 
+def test_target_that_moves_before_the_response_is_expired(monkeypatch) -> None:
+    async def work(case, tree, kernel) -> None:
+        delay_responses(monkeypatch, kernel, ChangeKeys, 0.2)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(kernel.rename, "a", "latest")
+            await trio.sleep(0.1)
+            await tree.rename("latest", "best")
+        await trio.sleep(0.1)
+        assert not await kernel.resolve("latest")
+
+    with_kernels(work, 1, is_alone=True)
+
+
 def test_thread_that_applies_its_reply_late_does_not_revive_a_name() -> None:
     async def work(case, tree, kernel) -> None:
         await kernel.resolve("a")

@@ -356,7 +356,7 @@ class NamespaceHandlers:
         for old, new in moves:
             if old.inode_key == old.key:
                 state.nodes.moved(inos[old.key], new.key)
-            if state.is_alone:  # the inode cache lacks the new name, so no report would expire it
+            if state.is_alone:  # the inode cache may lack the new name, so that no report expires it
                 state.stale_entries.add({new.key: inos[old.key]})
 
     async def _flush_name(self, parent: FuseNode, name: bytes, target: tuple[int, bytes]) -> None:
