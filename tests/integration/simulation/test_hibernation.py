@@ -379,6 +379,25 @@ def test_parent_releases_its_anchor_when_the_clone_ends(ending: str) -> None:
     run(script)
 
 
+def test_disk_that_was_away_between_two_checks_is_verified(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def script(case: SimScenario) -> None:
+        service, away = service_of(case), holder_of(case).number
+        examiner = service.repair._examiner
+        control = examiner._services.control
+        others = control.live_nodes() - {away}
+        examiner.unverified |= {away}
+        examiner.examine_again(away)
+        with monkeypatch.context() as patch:
+            patch.setattr(type(control), "live_nodes", lambda _: others)
+            patch.setattr(type(control), "is_live", lambda _, node: node in others)
+            service.activity.settle()
+            await async_wait_until(lambda: service.activity.phase is Phase.HIBERNATING, poll_seconds=0.001)
+        assert examiner.unverified
+        await until(lambda: not examiner.unverified, 5.0)
+
+    run(script)
+
+
 def test_idle_volume_is_handed_over() -> None:
     async def script(case: SimScenario) -> None:
         source, target, record = owner_of(case), holder_of(case), service_of(case).record

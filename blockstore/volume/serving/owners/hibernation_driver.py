@@ -124,6 +124,7 @@ class HibernationManager:
         report = _report_of(service)
         self._summary.add(volume, report)
         self._alarms.set(volume, service.repair.next_inspection_at())
+        self._live &= self._services.control.live_nodes()  # A node can leave and return between two checks.
         if service.state.anchors or self._services.control.views.clone(volume) is not None:
             self._related.add(volume)
         if service.state.anchors:
