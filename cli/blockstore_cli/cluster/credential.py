@@ -296,7 +296,9 @@ def revoke(name: str, yes: bool) -> None:
             nodes = _fetch_joined_nodes(store, name)
     lines = [f"Revoked credential {name}.", *_advise_rotation(keys)]
     if certificates:
-        lines += ["Its holder may have these certificates. Revoke or rotate them, starting with your own:"]
+        lines += [
+            "Its holder may have these certificates. Revoke or rotate them. If one is yours, rotate it first:"
+        ]
         lines += [f"  blockstore credential rotate {shlex.quote(each)} --overlap 0" for each in certificates]
     if nodes:
         lines += [
